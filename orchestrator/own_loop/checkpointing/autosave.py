@@ -38,6 +38,7 @@ from ripieno.orchestrator.own_loop.checkpointing.rank_record import (
     write_record,
 )
 from ripieno.orchestrator.own_loop.checkpointing.resumption import Resumption
+from ripieno.orchestrator.own_loop.checkpointing.sample_description import describe_samples
 from ripieno.orchestrator.own_loop.checkpointing.script_variables import ScriptVariables
 from ripieno.orchestrator.own_loop.checkpointing.training_description import (
     describe_training,
@@ -196,7 +197,7 @@ class Autosave:
             generators=data_order.read_global_generators(self._device),
             samplers=data_order.read_samplers(loaders),
             length=data_order.count_batches(loader),
-            samples=data_order.describe_samples(loader),
+            samples=describe_samples(loader),
         )
         return skipped
 

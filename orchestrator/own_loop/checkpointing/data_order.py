@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -11,12 +12,13 @@ from zlib import crc32
 
 import numpy as np
 import torch
-from torch.utils.data import Subset
 
 from ripieno.orchestrator.own_loop.loading.loader_inspection import GENERATORS
 
 LINKS = ("base_dataloader", "batch_sampler", "sampler", "_sampler", "dataset")
 COUNTER = re.compile("epoch|iteration|seed")
+MAX_INDICES = 1 << 22
+MAX_LISTS = 1024
 
 
 def read_generator(generator: Any) -> Any:
@@ -53,8 +55,8 @@ def write_global_generators(device: torch.device, states: Mapping[str, Any]) -> 
         torch.get_device_module(device).set_rng_state(states[device.type], device)
 
 
-def read_samplers(loaders: Iterable[Any]) -> dict[str, Any]:
-    """Return the generators' states and the counters of these loaders, their samplers and their data sets."""
+def read_samplers(loaders: Sequence[Any]) -> dict[str, Any]:
+    """Return the generators' states, counters and shuffled indices of loaders, their samplers and data sets."""
     states = {}
     for path, attributes, name in _list_attributes(loaders):
         value = attributes[name]
@@ -62,15 +64,18 @@ def read_samplers(loaders: Iterable[Any]) -> dict[str, Any]:
             states[path] = read_generator(value)
         elif type(value) is int and COUNTER.search(name):
             states[path] = value
-    return states
+    return states | {path: np.array(indices) for path, indices in _list_orders(loaders)}
 
 
-def write_samplers(loaders: Iterable[Any], states: Mapping[str, Any]) -> None:
+def write_samplers(loaders: Sequence[Any], states: Mapping[str, Any]) -> None:
     for path, attributes, name in _list_attributes(loaders):
         if type(states.get(path)) is int:
             attributes[name] = states[path]
         elif path in states and isinstance(attributes[name], GENERATORS):
             write_generator(attributes[name], states[path])
+    for path, indices in _list_orders(loaders):
+        if path in states and np.array_equal(np.unique(states[path]), np.sort(indices)):  # only their order differs
+            indices[:] = states[path].tolist()
 
 
 def count_batches(loader: Any) -> int:
@@ -78,16 +83,6 @@ def count_batches(loader: Any) -> int:
     with suppress(TypeError, NotImplementedError):
         return len(loader)
     return 0
-
-
-def describe_samples(loader: Any) -> list[int]:
-    """Return numbers that change with the size of the data set, and with a split that is drawn at every start."""
-    dataset = getattr(loader, "dataset", None)
-    numbers = [count_batches(dataset)]
-    while isinstance(dataset, Subset):
-        numbers.append(crc32(np.asarray(dataset.indices).tobytes()))
-        dataset = dataset.dataset
-    return numbers
 
 
 def compute_digest(value: Any) -> int:
@@ -101,6 +96,23 @@ def compute_digest(value: Any) -> int:
     if isinstance(value, Mapping):
         return sum(map(compute_digest, value.values()))
     return compute_digest(repr(list(map(compute_digest, value)))) if isinstance(value, Sequence) else 0
+
+
+def _list_orders(loaders: Iterable[Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the indices that a sampler keeps, and may shuffle in place. Another rank's do not apply."""
+    rank = os.environ.get("RANK", "0")
+    for path, attributes, name in _list_attributes(loaders):
+        if not path.endswith(f"sampler.{name}") or name in ("dataset", "data_source"):
+            continue
+        value = attributes[name]
+        groups = value if isinstance(value, dict) and len(value) <= MAX_LISTS else {"": value}
+        yield from ((f"{rank} {path} {key}", group) for key, group in groups.items() if _is_order(group))
+
+
+def _is_order(value: Any) -> bool:
+    if type(value) is np.ndarray:
+        return value.ndim == 1 and value.dtype.kind == "i" and value.flags.writeable and len(value) <= MAX_INDICES
+    return type(value) is list and len(value) <= MAX_INDICES and all(type(item) is int for item in value)
 
 
 def _list_attributes(loaders: Iterable[Any]) -> Iterator[tuple[str, dict[str, Any], str]]:

@@ -1,4 +1,4 @@
-"""The automatic checkpoints of a loop whose loader is used as it is. A resumed epoch reads its earlier batches again."""
+"""The checkpoints of a loop whose loader is used as it is. A resumed epoch reads its earlier batches again."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ class EpochStart(NamedTuple):
     generators: dict[str, Any]
     samplers: dict[str, Any]
     length: int
-    samples: list[int]
+    samples: dict[str, int]
 
 
 class RankRecord(NamedTuple):

@@ -19,6 +19,7 @@ from ripieno.orchestrator.own_loop.checkpointing.checkpoint_folder import Checkp
 from ripieno.orchestrator.own_loop.checkpointing.interfaces import Peers, TrainingState, list_errors
 from ripieno.orchestrator.own_loop.checkpointing.loop_position import LoopJumps
 from ripieno.orchestrator.own_loop.checkpointing.rank_record import EpochStart, read_record
+from ripieno.orchestrator.own_loop.checkpointing.sample_description import has_other_samples
 from ripieno.orchestrator.own_loop.checkpointing.script_variables import ScriptVariables
 
 
@@ -74,7 +75,7 @@ class Resumption:
             return "its loops did not return to the saved epoch"
         if self.is_resized or not self._was_present:
             return ""
-        if (start.length, start.samples) != (record.epoch_start.length, record.epoch_start.samples):
+        if start.length != record.epoch_start.length or has_other_samples(start.samples, record.epoch_start.samples):
             return "its data set or batch size differs between starts. Seed any random split"
         if order != record.order:
             return "its loader gives other batches at every start. Derive their order from a seed and the epoch"
