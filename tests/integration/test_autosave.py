@@ -43,7 +43,7 @@ class Run:
                 json.dumps(options),
                 output=output,
                 folder=self.folder,
-                environment=variables | {"RANK": str(rank)},
+                environment=variables | {"RANK": str(rank), "LOCAL_RANK": str(rank)},
             )
             for rank in range(ranks)
         )
@@ -77,6 +77,10 @@ def case(loop, *marks, **options):
         case("counters", SOAK, data="workers"),
         case("counters", SOAK, data="stream"),
         case("while", SOAK, wrapper="backup", ranks=2, data="stream"),
+        case("first_epochs_results", SOAK),
+        case("parameters_outside_the_model", SOAK),
+        case("counters", SOAK, data="reshuffled"),
+        case("accelerate", SOAK, wrapper="framework", ranks=2, dropout=0),
         case("epochs", SOAK, wrapper="backup"),
         case("while", SOAK, data="distributed"),
         case("generator", SOAK, data="distributed"),
@@ -91,6 +95,16 @@ def test_stops_in_the_first_step_and_around_an_epochs_end_change_nothing(tmp_pat
         assert AUTOSAVE_DURATION in run.channel.measure(), run.output
     assert notes + run.start() == run.run_uninterrupted()
     assert len(list(tmp_path.glob("autosave/*/manifest.json"))) == 2
+
+
+@SOAK
+def test_lightning_keeps_its_best_model_its_patience_and_its_metrics(tmp_path):
+    options = {"loop": "lightning", "wrapper": "framework", "ranks": 2, "dropout": 0, "accumulate": 1}
+    run = Run(tmp_path, **options)
+    notes = []
+    for step in (6, 12):
+        notes += run.start(128 + signal.SIGTERM, events={step: "stop"})
+    assert notes + run.start() == run.run_uninterrupted()
 
 
 @SOAK
@@ -158,6 +172,8 @@ def test_a_script_that_loads_its_own_checkpoint_keeps_doing_so(tmp_path):
         pytest.param("endless_count", "`range`", marks=SOAK),
         pytest.param("islice", "`islice`", marks=SOAK),
         pytest.param("freezing", "parameters", marks=SOAK),
+        pytest.param("late_scheduler", "`scheduler`", marks=SOAK),
+        pytest.param("another_loss", "`criterion`", marks=SOAK),
         pytest.param("two_trainings", "more than once", marks=SOAK),
     ],
 )
@@ -170,7 +186,7 @@ def test_a_loop_that_cannot_be_continued_says_why_and_starts_again(tmp_path, loo
 
 
 @SOAK
-@pytest.mark.parametrize("data", ["unseeded split", "unseeded stream"])
+@pytest.mark.parametrize("data", ["unseeded split", "unseeded rows", "unseeded stream"])
 def test_no_step_continues_on_other_data(tmp_path, data):
     run = Run(tmp_path, loop="while", data=data)
     run.stop_in(6)

@@ -9,13 +9,13 @@ from __future__ import annotations
 import ctypes
 import dis
 import sys
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from copy import copy
 from functools import cache, partial
 from itertools import islice
-from types import FrameType, SimpleNamespace
+from pathlib import Path
+from types import FrameType, FunctionType, SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -28,21 +28,28 @@ from torch.utils.data import Dataset, Sampler
 from ripieno.orchestrator.own_loop.checkpointing.data_order import compute_digest, read_generator, write_generator
 from ripieno.orchestrator.own_loop.checkpointing.interfaces import TrainingState
 from ripieno.orchestrator.own_loop.checkpointing.loop_position import list_frames, name_frame
+from ripieno.orchestrator.own_loop.checkpointing.numbered_outputs import carry_outputs, list_outputs
+from ripieno.orchestrator.own_loop.checkpointing.plain_values import (
+    DICTS,
+    MAX_BYTES,
+    MAX_DEPTH,
+    SCALARS,
+    SEQUENCES,
+    NotPlain,
+    PlainValues,
+    is_learned,
+)
 from ripieno.orchestrator.own_loop.loading.loader_inspection import GENERATORS
 from ripieno.orchestrator.own_loop.script_lines import LIBRARIES, is_installed, read_locals
 from ripieno.orchestrator.own_loop.unregistered_copies import CopyFinder
 
-MAX_BYTES = 64 << 20
 TEMPORARY_BYTES = 1 << 16
 """A larger variable that the loop itself has created, such as a batch, is taken to be set again before it is read."""
 
-MAX_DEPTH = 6
 SAMPLED = 32
 """The items from each end of a container that are searched, and that show whether it has changed."""
 
-SCALARS = (type(None), bool, int, float, complex, str, bytes)
-DICTS = (dict, OrderedDict, defaultdict, Counter)
-SEQUENCES = (list, tuple, deque, set, torch.Size)
+OUTPUTS = "numbered outputs"
 STATEFUL = (LRScheduler, torch.amp.GradScaler)
 MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
@@ -56,10 +63,6 @@ class _Variable(NamedTuple):
     @property
     def name(self) -> str:
         return self.path.partition(" ")[2]
-
-
-class _NotPlain(Exception):
-    """A value contains something other than numbers, text, arrays and containers."""
 
 
 class ScriptVariables:
@@ -77,7 +80,9 @@ class ScriptVariables:
         self._failure = ""
         with self._note_failure():
             self._find_copies()
-            self._first = {item.path: (id(item.value), self._summarize(item.value)) for item in self._walk()}
+            variables = list(self._walk())
+            self._first = {item.path: (id(item.value), self._summarize(item.value)) for item in variables}
+            self._behaviors = {item.path: self._name_behavior(item.value) for item in variables}
 
     def read_changes(self) -> tuple[dict[str, Any], str]:
         """Return the values for `restore`, and why they are not enough to continue the loop, or ""."""
@@ -105,10 +110,12 @@ class ScriptVariables:
                 return {}, problem
             if self._summarize(value) == before and (id(value) == identity or not isinstance(value, Tensor)):
                 continue
+            if isinstance(value, nn.Parameter) and id(value) != identity:
+                continue
             sizes: list[int] = []
             try:
-                saved = self._copy(_read(value), sizes)
-            except _NotPlain:
+                saved = self._plain.encode(_read(value), sizes)
+            except NotPlain:
                 if isinstance(value, STATEFUL):
                     return {}, self._ask_to_register(variable.name, "has a state that is not plain data")
                 continue
@@ -124,13 +131,16 @@ class ScriptVariables:
         for name in self._changing_copies:
             if name not in saved_names:
                 return {}, self._ask_to_register(name, "is a copy of the model that changes")
-        return changes, ""
+        return changes | {OUTPUTS: list_outputs(item[:2] for item in self._walk())}, ""
 
     def restore(self, changes: Mapping[str, Any]) -> None:
         for variable in self._walk(changes):
             if variable.path in changes:
-                saved, is_same_object = changes[variable.path]
+                encoded, is_same_object = changes[variable.path]
+                saved = self._plain.decode(encoded)
+                self._reuse_records(variable.value, saved)
                 _write(variable, saved, is_same_object)
+        carry_outputs(changes.get(OUTPUTS, {}), (item[:2] for item in self._walk()))
 
     def _find_copies(self) -> None:
         """Find those that a library's object holds, such as a moving average."""
@@ -145,7 +155,19 @@ class ScriptVariables:
             return self._ask_to_register(variable.name, "is a model that changes")
         if type(value).__name__.endswith("DataLoaderIter") and before != "unset":
             return f"the position of the iterator `{variable.name}` cannot be saved"
+        behavior = self._name_behavior(value)
+        earlier = self._behaviors.get(variable.path)
+        is_new_scheduler = isinstance(value, LRScheduler) and behavior not in self._behaviors.values()
+        if is_new_scheduler or (earlier and behavior and behavior != earlier):
+            return f"the loop has set `{variable.name}` to {behavior}, which a restart would not repeat"
         return ""
+
+    def _name_behavior(self, value: Any) -> str:
+        """Return the name of a function, or the class of a scheduler or a loss. It is "" for other values."""
+        if isinstance(value, FunctionType):
+            return value.__name__
+        is_separate = isinstance(value, LRScheduler | nn.Module) and id(value) not in self._layers
+        return type(value).__name__ if is_separate else ""
 
     def _is_wrapper(self, optimizer: Any) -> bool:
         return any(optimizer.state is getattr(other, "state", None) for other in self._state.list_objects())
@@ -161,42 +183,32 @@ class ScriptVariables:
             return compute_digest(_read(value))
         if isinstance(value, Tensor | np.ndarray):
             return _sample(value)
-        if type(value) in (*DICTS, *SEQUENCES):
+        if type(value) in (*DICTS, *SEQUENCES) or isinstance(value, tuple):
             items = _list_ends(value, max(2, SAMPLED >> depth)) if depth < 4 else []
             return len(value), [self._summarize(item, depth + 1) for _, item in items]
-        if isinstance(value, str | bytes):
+        if isinstance(value, str | bytes | Path):
             return hash(value)
         return repr(value) if isinstance(value, (*SCALARS, np.generic)) else "object"
 
-    def _copy(self, value: Any, sizes: list[int], depth: int = 0) -> Any:
-        """Return plain data without its graph, and note its bytes. Raises _NotPlain."""
-        kind = type(value)
-        if kind in SCALARS or isinstance(value, np.generic) or (kind is np.ndarray and not value.dtype.hasobject):
-            sizes.append(len(value) if kind in (str, bytes) else getattr(value, "nbytes", 8))
-            return value
-        if kind is Tensor and value.layout is torch.strided and value.data_ptr() not in self._pointers:
-            sizes.append(value.nbytes)
-            is_slice = value.nbytes < min(MAX_BYTES, value.untyped_storage().nbytes())
-            return value.detach().clone() if is_slice else value.detach()
-        if depth < MAX_DEPTH and kind in SEQUENCES:
-            items = [self._copy(item, sizes, depth + 1) for item in value]
-            return deque(items, value.maxlen) if kind is deque else kind(items)
-        if depth < MAX_DEPTH and kind in DICTS:
-            self._copy(list(value), sizes, depth)
-            factory = getattr(value, "default_factory", None)
-            copied = copy(value) if factory in (None, int, float, list, dict, set) else {}
-            dict.update(copied, {key: self._copy(item, sizes, depth + 1) for key, item in value.items()})
-            return copied
-        raise _NotPlain
+    def _reuse_records(self, value: Any, saved: Any) -> None:
+        """Keep the records that a container has already, since others may refer to them."""
+        if type(value) in (*DICTS, list) and type(saved) in (*DICTS, list):
+            present = dict(_list_ends(value, len(value)))
+            for key, item in _list_ends(saved, SAMPLED):
+                if type(present.get(key)) is type(item) and self._plain.is_record(item):
+                    present[key].__dict__.update(vars(item))
+                    saved[key] = present[key]
 
     def _walk(self, wanted: Collection[str] = ()) -> Iterator[_Variable]:
         """Yield the variables, nearest first, and those of `wanted` that are not set yet."""
         modules = self._state.list_modules()
         tensors = [tensor for module in modules for tensor in (*module.parameters(), *module.buffers())]
         self._covered = {id(item) for item in (*self._state.list_objects(), *tensors)} - set(map(id, modules))
-        self._pointers = {tensor.data_ptr() for tensor in tensors if type(tensor) in (Tensor, nn.Parameter)} - {0}
+        layers = [layer for module in modules for layer in module.modules()]
+        self._layers = set(map(id, layers))
         frames = list_frames()
         packages = {str(frame.f_globals.get("__name__")).partition(".")[0] for frame in frames}
+        self._plain = PlainValues(tensors, partial(_is_own, packages=packages))
         owners = [owner for owner in self._state.list_owners() if _get_package(type(owner)) not in LIBRARIES]
         pending = deque[_Variable]()
         seen = set(map(id, owners))
@@ -213,6 +225,8 @@ class ScriptVariables:
             earlier = sum(type(other) is type(owner) for other in owners[:number])
             add(f"{earlier} {name}.", _list_attributes(owner), vars(owner).__setitem__, 1)
         pending.extend(_Variable(f"{number} model", module, bool, 0) for number, module in enumerate(modules))
+        modes = bytes(layer.training for layer in layers)
+        pending.append(_Variable("training modes", modes, partial(_set_modes, layers), 0))
         for frame in frames:
             if id(frame.f_globals) not in seen:
                 seen.add(id(frame.f_globals))
@@ -244,7 +258,8 @@ def _get_package(kind: type) -> str:
 
 
 def _is_object(value: Any, packages: Collection[str]) -> bool:
-    return isinstance(value, (nn.Module, Optimizer, *STATEFUL, *GENERATORS)) or _is_own(type(value), packages)
+    has_state = isinstance(value, (nn.Module, Optimizer, *STATEFUL, *GENERATORS))
+    return has_state or is_learned(value) or _is_own(type(value), packages)
 
 
 def _is_own(kind: type, packages: Collection[str]) -> bool:
@@ -308,7 +323,7 @@ def _write(variable: _Variable, saved: Any, is_same_object: bool) -> None:
     elif isinstance(value, dict) and isinstance(saved, dict) and (is_same_object or type(value) is not type(saved)):
         value.clear()
         value.update(saved)
-    elif not is_same_object or type(value) is not type(saved):
+    elif not is_same_object or not isinstance(value, type(saved)):
         variable.assign(saved)
     elif isinstance(value, list | deque):
         value.clear()
@@ -317,6 +332,12 @@ def _write(variable: _Variable, saved: Any, is_same_object: bool) -> None:
         value.detach().copy_(saved)
     else:
         variable.assign(saved)
+
+
+def _set_modes(layers: list[nn.Module], modes: bytes) -> None:
+    """Many loops never call `train` after their first evaluation."""
+    for layer, mode in zip(layers, modes, strict=False):
+        layer.training = bool(mode)
 
 
 def _assign_local(frame: FrameType, name: str, value: Any) -> None:

@@ -8,6 +8,7 @@ import resource
 import signal
 import sys
 import time
+from collections import defaultdict, namedtuple
 from itertools import count, islice
 from pathlib import Path
 
@@ -23,6 +24,7 @@ EPOCHS = 3
 STEPS = 4  # in an epoch
 SAMPLES = 32
 best = float("inf")
+Score = namedtuple("Score", "loss file")
 
 
 class Meter:
@@ -37,6 +39,18 @@ class Stream(IterableDataset):
 
     def __iter__(self):
         return (self.data[index] for index in self.generator.sample(range(SAMPLES), SAMPLES))
+
+
+class Reshuffler:
+    def __init__(self):
+        self.indices = list(range(SAMPLES))
+
+    def __len__(self):
+        return SAMPLES
+
+    def __iter__(self):
+        random.shuffle(self.indices)
+        return iter(self.indices)
 
 
 class Training:
@@ -65,7 +79,8 @@ class Training:
             return
         if wrapper == "ddp":
             self.model = nn.parallel.DistributedDataParallel(self.net)
-        register_state(self.model, self.optimizer)
+        if wrapper != "framework":
+            register_state(self.model, self.optimizer)
 
     def make_loader(self, kind):
         data = TensorDataset(torch.randn(SAMPLES, 4), torch.randn(SAMPLES, 2), torch.arange(SAMPLES))
@@ -74,6 +89,10 @@ class Training:
             return DataLoader(Stream(data, random if kind == "stream" else random.SystemRandom()), size)
         if kind == "unseeded split":
             (data,) = random_split(data, [SAMPLES], torch.Generator().manual_seed(os.getpid()))
+        if kind == "unseeded rows":
+            data = TensorDataset(*data[random.SystemRandom().sample(range(SAMPLES), SAMPLES)])
+        if kind == "reshuffled":
+            return DataLoader(data, size, sampler=Reshuffler())
         if self.ranks > 1 or kind == "distributed":
             return DataLoader(data, size, sampler=DistributedSampler(data, self.ranks, self.rank))
         workers = int(kind == "workers")
@@ -154,6 +173,86 @@ def with_counters(training):
         training.note(epoch, best, float(total), *meter.values)
         if done >= EPOCHS * STEPS:
             break
+
+
+def with_first_epochs_results(training):
+    folder = Path(f"run-{time.time_ns()}")
+    folder.mkdir()
+    meters = defaultdict(Meter)
+    losses = meters["loss"]
+    score = None
+    weights = None
+    for epoch in range(EPOCHS):
+        for step in training.steps(epoch):
+            losses.values.append(training.take_step(step))
+            meters["epoch"].values.append(epoch)
+        if epoch == 0:
+            training.net.eval()
+            weights = training.net.state_dict()  # no copy
+            score = Score(losses.values[-1], Path("best.pt"))
+            torch.save(weights, folder / score.file)
+    training.note(score.loss, weights["0.bias"][0].item(), torch.load(folder / score.file)["0.bias"][0].item())
+    training.note(*meters["loss"].values, *meters["epoch"].values)
+
+
+def with_parameters_outside_the_model(training):
+    scale = nn.Parameter(torch.ones(()))
+    offsets = [torch.ones(1, requires_grad=True)]
+    training.optimizer.add_param_group({"params": [scale, *offsets]})
+    training.net.register_forward_hook(lambda _, __, outputs: outputs * scale + offsets[0])
+    with_while(training)
+
+
+def with_late_scheduler(training):
+    scheduler = None
+    for epoch in range(EPOCHS):
+        for step in training.steps(epoch):
+            training.take_step(step)
+            if scheduler:
+                scheduler.step()
+        scheduler = scheduler or torch.optim.lr_scheduler.CosineAnnealingLR(training.optimizer, 8)
+
+
+def with_another_loss(training):
+    criterion = nn.MSELoss()
+    training.compute_loss = lambda batch: criterion(training.model(batch[0]), batch[1])
+    for epoch in range(EPOCHS):
+        for step in training.steps(epoch):
+            training.take_step(step)
+        criterion = nn.L1Loss()
+
+
+def with_accelerate(training):
+    """Only rank 0 has the average, and each rank has its own statistics."""
+    from ripieno.accelerate import BalancedAccelerator
+
+    accelerator = BalancedAccelerator(cpu=True)
+    if accelerator.is_main_process:
+        average = copy.deepcopy(training.net)
+        average.register_buffer("large", torch.zeros(5 << 20))
+        accelerator.register_for_checkpointing(average)
+    statistics = nn.BatchNorm1d(4, affine=False)
+    accelerator.register_for_checkpointing(statistics)
+    loader = DataLoader(training.loader.dataset, 4, shuffle=True)
+    training.model, training.optimizer, loader = accelerator.prepare(training.net, training.optimizer, loader)
+    for _ in range(EPOCHS):
+        for batch in accelerator.balance(loader, training.model):
+            training.strike()
+            statistics(torch.randn(2, 4) + training.rank)
+            with accelerator.accumulate(training.model):
+                accelerator.backward(training.compute_loss(batch))
+                training.update()
+            if accelerator.is_main_process:
+                average[0].bias.data.lerp_(training.net[0].bias.data, 0.1)
+    means = accelerator.gather(statistics.running_mean)
+    if accelerator.is_main_process:
+        training.note(*means.tolist(), *average[0].bias.tolist())
+
+
+def with_lightning(training):
+    from tests.support.own_loops.stopped_lightning import fit
+
+    fit(training)
 
 
 def with_epochs(training):
