@@ -94,6 +94,9 @@ REGRESSION_BOUNDS = tuple(
 
 GOALS = (
     # Scripts
+    Check("goodput", "A script's periodic checkpoints: share of the time, %", select("saving, %"), "≤", 2),
+    Check("goodput", "A script's periodic checkpoints: further host memory over a rank's state",
+          select("more memory / state"), "≤", 1),
     Check("stragglers", "`rebatch`, DDP with accumulation: tokens/s over `batch_rebalance`'s",
           select("over batch_rebalance", script="rebatch", setting=ACCUMULATED), "≥", 0.97),
     Check("stragglers", "`rebatch` with a slow rank: tokens/s over the plain script's",

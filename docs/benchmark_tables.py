@@ -368,6 +368,11 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"System": "system", "Runs": "runs", "Kills": "kills", "Time lost, %": with_range("lost, %"),
          "Samples/s": with_range("samples/s")},
     ),
+    "goodput_saves": Table(
+        "goodput --part saves", "goodput_saves",
+        {"Model": "script", "Saves": "saves", "A save, s": "a save, s", "Between saves, s": "between saves, s",
+         "Time saving, %": "saving, %", "Further memory over the state": "more memory / state"},
+    ),
     "elastic_batch": Table(
         "method_accuracy --part elastic_batch", "method_accuracy_elastic_batch", {"Workers": "workers"},
         pivot=("optimizer", lambda row: "{accuracy %:.1f} ({steps})".format(**row)),
