@@ -12,6 +12,7 @@ from math import inf
 from pathlib import Path
 
 import msgspec
+import psutil
 
 from ripieno.orchestrator.core.event_and_action_types import AUTOSAVE_AGE, AUTOSAVE_DURATION, AUTOSAVES
 from ripieno.orchestrator.storage.safe_file_writes import write_durably
@@ -68,6 +69,14 @@ class RankChannel:
         self._settings = settings
         self._folder = Path(settings.channel)
         self._rank = rank
+        with suppress(OSError):
+            (self._folder / f"{rank}.process-{os.getpid()}").touch()
+
+    @property
+    def has_rival(self) -> bool:
+        """True if another running process of this node has the same rank, as parallel trials have."""
+        pids = (int(file.name.rpartition("-")[2]) for file in self._folder.glob(f"{self._rank}.process-*"))
+        return any(pid != os.getpid() and _is_running(pid) for pid in pids)
 
     @property
     def is_stop_requested(self) -> bool:
@@ -108,7 +117,7 @@ class NodeChannel:
     @property
     def is_training(self) -> bool:
         """True while a rank has yet to answer a request to stop."""
-        return any(status.is_training and Path("/proc", str(status.pid)).exists() for status in self._read_statuses())
+        return any(status.is_training and _is_running(status.pid) for status in self._read_statuses())
 
     @property
     def needs_restart(self) -> bool:
@@ -166,3 +175,9 @@ class NodeChannel:
         with suppress(OSError):  # the start has ended
             return [msgspec.json.decode(file.read_bytes(), type=RankStatus) for file in self._folder.glob("*.json")]
         return []
+
+
+def _is_running(pid: int) -> bool:
+    with suppress(psutil.Error):
+        return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
+    return False

@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -26,9 +27,8 @@ from torch import nn
 from ripieno.ballots import Wish
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.external_programs.autosave_channel import AUTOSAVE, AutosaveSettings, RankChannel
-from ripieno.orchestrator.external_programs.replacements import is_replacement
 from ripieno.orchestrator.own_loop.checkpointing import data_order, loop_position
-from ripieno.orchestrator.own_loop.checkpointing.checkpoint_folder import Checkpoint, CheckpointFolder, Manifest
+from ripieno.orchestrator.own_loop.checkpointing.checkpoint_folder import CheckpointFolder, Manifest
 from ripieno.orchestrator.own_loop.checkpointing.checkpoint_writer import CheckpointWriter, SaveFailed
 from ripieno.orchestrator.own_loop.checkpointing.interfaces import Peers, TrainingState
 from ripieno.orchestrator.own_loop.checkpointing.rank_record import (
@@ -46,6 +46,7 @@ from ripieno.orchestrator.own_loop.checkpointing.training_description import (
     list_trainable,
     sum_weights,
 )
+from ripieno.orchestrator.own_loop.ranks.script_group import ScriptGroup
 
 FIRST_CHECK_S = 3.0
 POLL_S = 0.05
@@ -96,6 +97,7 @@ class Autosave:
         self._device = device
         self._rank = dist.get_rank() if dist.is_initialized() else 0
         self._world_size = dist.get_world_size() if dist.is_initialized() else 1
+        self._has_joined = isinstance(world := dist.group.WORLD, ScriptGroup) and world.member.state.is_joining
         self._channel = RankChannel(settings, self._rank)
         self._folder = CheckpointFolder(Path(settings.folder))
         self._identity = describe_training(state)
@@ -113,8 +115,8 @@ class Autosave:
         self._writer = CheckpointWriter(
             settings, self._channel, estimate_size_bytes(state), latest.path.name if latest else ""
         )
-        if latest is not None and not is_replacement():
-            self._prepare_resumption(latest)
+        if latest is not None and not self._has_joined:
+            self.resumption = Resumption(latest, self._rank, self._world_size, device, self._may_jump)
 
     # -- before the loop --------------------------------------------------------------------------------------------
 
@@ -122,7 +124,7 @@ class Autosave:
         """Neither resume nor save. It has no effect once the script has begun to resume."""
         if self.resumption is None or not self.resumption.has_begun:
             self._obstacle = self._obstacle or reason
-            self._drop_resumption()
+            self._drop_resumption(reason)
 
     def abandon(self, reason: str) -> None:
         """Give up on a loop that reports no steps, so that a stop does not wait for one."""
@@ -138,11 +140,9 @@ class Autosave:
 
     def begin_resumption(self) -> Resumption | None:
         """Load the checkpoint, unless the script has loaded its own."""
+        self._review_state()
         if self.resumption is not None and not self.resumption.has_begun:
-            if self.state.is_loaded_by_script():
-                self.give_up(OWN_CHECKPOINT)
-            else:
-                self.resumption.begin(self.state)
+            self.resumption.begin(self.state)
         return self.resumption
 
     def follow_epochs(self, epochs: range) -> Iterator[int]:
@@ -180,9 +180,10 @@ class Autosave:
         """
         self._peers = peers
         loaders = [loader, *self.loaders]
-        if not self._has_compared and not is_replacement():
+        if not self._has_compared and not self._has_joined:
             self._has_compared = True
-            if self.state.is_loaded_by_script() or (skipped and not self.state.is_framework):
+            self._review_state()
+            if skipped and not self.state.is_framework:
                 self.give_up(OWN_CHECKPOINT)
             if self._earlier_steps:
                 self._step = self._earlier_steps - 1
@@ -245,17 +246,25 @@ class Autosave:
     def _find_lasting_obstacle(self) -> str:
         if not self._settings.folder:
             return UNREACHABLE
-        if self._channel.has_trained and not is_replacement():
+        if not self._has_joined and (
+            self._channel.has_rival or self._world_size < int(os.environ.get("WORLD_SIZE", 1))
+        ):
+            self._folder.refuse(SECOND_TRAINING)
+        if self._channel.has_trained and not self._has_joined:
             return SECOND_TRAINING
         return self._folder.read_refusal()
 
-    def _prepare_resumption(self, checkpoint: Checkpoint) -> None:
-        self.resumption = Resumption(checkpoint, self._rank, self._world_size, self._device, self._may_jump)
-        for name, value in self.resumption.record.identity.items():
+    def _review_state(self) -> None:
+        """Drop a checkpoint that is not this training's. The script has registered all its objects by now."""
+        resumption = self.resumption
+        if self._has_joined or (resumption is not None and resumption.has_begun):
+            return
+        if self.state.is_loaded_by_script():
+            self.give_up(OWN_CHECKPOINT)
+        self._identity["the optimizer's settings"] = self.state.list_settings()
+        for name, value in () if resumption is None else resumption.record.identity.items():
             if self._identity.get(name, value) != value:
-                self._say(f"the checkpoint of step {checkpoint.manifest.step:,} is not used, because {name} changed")
-                self._drop_resumption()
-                return
+                self._drop_resumption(f"{name} changed")
 
     def _may_jump(self, key: str, first: int | None) -> bool:
         earlier = {} if self.resumption is None else self.resumption.record.first_loops
@@ -263,8 +272,11 @@ class Autosave:
             self.give_up(OWN_CHECKPOINT)
         return self.begin_resumption() is not None
 
-    def _drop_resumption(self) -> None:
+    def _drop_resumption(self, reason: str = "") -> None:
         if self.resumption is not None:
+            if reason:
+                step = self.resumption.checkpoint.manifest.step
+                self._say(f"the checkpoint of step {step:,} is not used, because {reason}")
             self.resumption.jumps.finish()
         self.resumption = None
 
@@ -288,7 +300,7 @@ class Autosave:
         self._writer.begin_interval()
         if self._obstacle == SECOND_TRAINING:  # a restart may skip the first training, and must not get its state
             self._folder.keep_only()
-        reached = 0 if self._obstacle or is_replacement() else self._folder.read_reached_step()
+        reached = 0 if self._obstacle or self._has_joined else self._folder.read_reached_step()
         if self.is_resuming or (reached and self.resumption is None):
             place = f"continues after step {self._step:,}" if self._step else "has no checkpoint to continue from"
             self._say(f"training {place}, and repeats {_format_steps(max(0, reached - self._step))}")
@@ -329,8 +341,7 @@ class Autosave:
         if self.resumption is not None:
             if self.resumption.has_begun:
                 self._restart("its loops have changed")
-            self._say("the checkpoint is not used, because the script's loops have changed")
-            self._drop_resumption()
+            self._drop_resumption("the script's loops have changed")
 
     def _is_before_enumeration(self, batches: int) -> bool:
         """Return whether a loop's `enumerate` may not have set its variable yet. A save then waits for a step."""
@@ -344,9 +355,9 @@ class Autosave:
         obstacles = self._peers.gather(self._find_obstacle() or obstacle)
         self._is_lead = self._rank == min(obstacles)
         obstacle = _find_first(obstacles) or ("rank 0 is absent" if self.state.is_framework and min(obstacles) else "")
-        if not obstacle and wish >= Wish.SAVE and (self.has_stepped or is_replacement()):
+        if not obstacle and wish >= Wish.SAVE and (self.has_stepped or self._has_joined):
             try:
-                if self._save(list(obstacles), self._make_record(batches, get_order, variables), wish):
+                if self._save(list(obstacles), partial(self._make_record, batches, get_order, variables), wish):
                     self._writer.save_s = time.monotonic() - began_s
             except SaveFailed as error:
                 obstacle = f"the save of step {self._step:,} failed: {error}"
@@ -357,17 +368,24 @@ class Autosave:
             self._wait_for_sigterm()
 
     def _find_obstacle(self) -> str:
-        if self._obstacle:
-            return self._obstacle
+        if lasting := self._obstacle or self._folder.read_refusal():
+            return lasting
         if list_trainable(self.state) != self._trainable:
             return "the loop has changed which parameters train"
         return loop_position.find_loop_obstacle(self._list_loops(), self._first_loops, self._epoch)
 
-    def _make_record(self, batches: int, get_order: Callable[[], Any], variables: dict[str, Any]) -> RankRecord:
+    def _make_record(
+        self,
+        batches: int,
+        get_order: Callable[[], Any],
+        variables: dict[str, Any],
+        generators: dict[str, Any],
+        own: Any,
+    ) -> RankRecord:
         loops = self._list_loops()
         return RankRecord(
             identity=self._identity,
-            first_loops={} if is_replacement() else self._first_loops,
+            first_loops={} if self._has_joined else self._first_loops,
             loops=loop_position.describe_loops(loops),
             numbers=loop_position.list_next_numbers(loops),
             epoch=self._epoch,
@@ -375,23 +393,24 @@ class Autosave:
             batches=batches,
             order=data_order.compute_digest(get_order()),
             weights=sum_weights(self.state),
-            generators=data_order.read_global_generators(self._device),
+            generators=generators,
             variables=variables,
             peers=self._peers.describe(),
-            own=None,
+            own=own,
             checkpoint_dir=get_checkpoint_dir(),
         )
 
-    def _save(self, ranks: list[int], record: RankRecord, wish: Wish) -> bool:
+    def _save(self, ranks: list[int], make_record: Callable[..., RankRecord], wish: Wish) -> bool:
         def save(folder: Path) -> None:
             own = self.state.save(folder, is_lead=self._is_lead)
-            write_record(folder, self._rank, record._replace(own=own))
+            write_record(folder, self._rank, make_record(generators, own))
 
+        generators = data_order.read_global_generators(self._device)
         manifest = Manifest(self._step, self._world_size, sorted(ranks), {})
         try:
             is_saved = self._writer.write(self._peers, self._rank, manifest, save, is_last=wish is Wish.STOP)
         finally:
-            data_order.write_global_generators(self._device, record.generators)  # a library may have drawn from them
+            data_order.write_global_generators(self._device, generators)  # a library may have drawn from them
         if is_saved:
             self._channel.status.saved_at = time.time()
         return is_saved

@@ -98,11 +98,12 @@ class CheckpointFolder:
         return self._read(REFUSAL)
 
     def refuse(self, reason: str) -> None:
+        self.path.mkdir(exist_ok=True)
         with suppress(FileExistsError), (self.path / REFUSAL).open("x", encoding="utf-8") as file:  # on any rank
             file.write(reason)
 
     def _read(self, name: str) -> str:
-        with suppress(FileNotFoundError):
+        with suppress(OSError):
             return (self.path / name).read_text(encoding="utf-8")
         return ""
 

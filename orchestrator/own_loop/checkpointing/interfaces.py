@@ -44,6 +44,12 @@ class TrainingState(ABC):
         """Return whether the script has restored a checkpoint of its own. It is called before the first step."""
         return any(map(_has_stepped, self.list_objects()))
 
+    def list_settings(self) -> list[float]:
+        """Return the hyperparameters that a checkpoint would override, and that tell a search's trials apart."""
+        optimizers = (item for item in self.list_objects() if isinstance(item, Optimizer))
+        values = (value for optimizer in optimizers for value in getattr(optimizer, "defaults", {}).values())
+        return sorted(value for value in values if isinstance(value, float))
+
     def follow_sigterm(self) -> None:  # noqa: B027
         """React to a handler of SIGTERM that has returned."""
 
@@ -72,7 +78,7 @@ class Peers(ABC):
         """Return the number of finished steps, given the number that this process has seen begin."""
         return counted
 
-    def describe(self) -> Any:
+    def describe(self) -> Any:  # noqa: B027
         """Return the state of the steps' bookkeeping, as plain data."""
 
     def restore(self, described: Any, step: int) -> None:  # noqa: B027

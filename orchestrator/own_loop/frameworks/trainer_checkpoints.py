@@ -83,6 +83,9 @@ class TrainerCheckpoints(TrainingState):
     def list_owners(self) -> list[Any]:
         return [self._trainer, *self._trainer.callback_handler.callbacks]
 
+    def list_settings(self) -> list[float]:
+        return [self._trainer.args.learning_rate, self._trainer.args.weight_decay]
+
     def is_loaded_by_script(self) -> bool:
         return False  # `run_training` has decided that
 

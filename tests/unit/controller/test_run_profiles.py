@@ -11,6 +11,9 @@ from ripieno.orchestrator.controller.run_accounting import estimate_stop_cost
 from ripieno.orchestrator.controller.run_profiles import get_profile
 from ripieno.orchestrator.controller.simulator.simulated_run import Workload
 from ripieno.orchestrator.core.event_and_action_types import (
+    AUTOSAVE_AGE,
+    AUTOSAVE_DURATION,
+    AUTOSAVES,
     CHECKPOINT,
     KILLED,
     Actions,
@@ -20,6 +23,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Work,
 )
 from ripieno.orchestrator.core.objective_function_trial_requests import RUN_TRIAL
+from ripieno.protos.controller_pb2 import Progress
 
 
 def make_entry(kind="command", **spec):
@@ -68,3 +72,25 @@ def test_a_command_that_had_to_be_killed_keeps_only_what_it_reported():
     assert feed(meter, 20, ended=0, metrics=[KILLED]) == [inf]
     meter.note_save(15)
     assert feed(meter, 30) == [16]
+
+
+def test_a_script_loses_nothing_while_it_would_save_at_a_stop():
+    meter = get_profile(make_entry()).make_meter()
+
+    def report(**metrics):
+        meter.note_autosave(Result(0, 0, "worker-0", {}, {AUTOSAVES: 1, **metrics}, 0, 0)._replace(received_s=100))
+        return meter.list_unsaved_s(110, 1), meter.save_s
+
+    assert report(**{AUTOSAVE_AGE: 30, AUTOSAVE_DURATION: 4}) == ([], 4)
+    assert report(**{AUTOSAVE_AGE: 30}) == ([40], None)
+    assert report() == ([inf], None)
+
+
+def test_a_reported_save_replaces_the_grace_period_in_the_cost_of_a_stop():
+    entry = make_entry()
+    costs = []
+    for progress in (Progress(unsaved_s=0), Progress(unsaved_s=0, save_s=4)):
+        heartbeat = HeartbeatState(latest=progress)
+        costs.append(estimate_stop_cost(entry, get_profile(entry), heartbeat, 36_000))
+    assert [cost.is_steady for cost in costs] == [False, True]
+    assert costs[0].loss - costs[1].loss == pytest.approx((30 - 4) * costs[0].size)
