@@ -8,8 +8,10 @@ import time
 import zlib
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from tempfile import mkdtemp
 from typing import NamedTuple
 
+import torch
 import torch.distributed as dist
 
 from ripieno.cluster.forkserver import ForkServer
@@ -20,6 +22,7 @@ from tests.support.forked_command import Command, start_command
 SCRIPTS = "tests.differential.scripts"
 ENTRY = f"{SCRIPTS}.script:run_rank"
 EVALUATIONS = f"{SCRIPTS}.evaluations:run_rank"
+LIBRARIES = f"{SCRIPTS}.library_checkpoints:run_rank"
 HERE = Path(__file__).parent
 HANG_S = 120.0
 VARIABLES = {"OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu", "HF_HUB_OFFLINE": "1", "GLOO_SOCKET_IFNAME": "lo"}
@@ -74,6 +77,20 @@ class Launcher:
             assert list(folder.glob("autosave/*/manifest.json")), output.read_text()
         assert set(codes) == {0}, output.read_text()
         return Start(read_records(folder, 0))
+
+    def run_library(self, name, options, starts):
+        """Run these starts of a script of `scripts/library_checkpoints.py`. Return its result and its updates."""
+        folder = Path(mkdtemp(dir=self._folder))
+        output = folder / "output"
+        for start in starts:
+            assert not (folder / "result-0").exists(), "it was not stopped"
+            store = _prepare_store(None)
+            channel = open_channel(folder)
+            argument = json.dumps([name, options, start])
+            ranks = self._start_ranks(output, argument, 2, store.port, 0, LIBRARIES, channel.make_variables())
+            codes = supervise(ranks, channel, self._hang_s)
+        assert set(codes) == {0}, output.read_text()
+        return torch.load(folder / "result-0"), len(list(folder.glob("update-0-*")))
 
     def run_oracle(self, combination):
         folder = self._oracles / f"{combination.oracle}-{combination.ranks}"

@@ -3,6 +3,7 @@
 import random
 
 import pytest
+import torch
 
 from tests.differential.combinations import cover_pairs, parse_combination
 from tests.differential.comparison import AGREES, FAILS, judge, judge_stopped
@@ -81,6 +82,26 @@ def test_a_stopped_script_gives_the_uninterrupted_plain_scripts_results(launcher
         combination = combination._replace(model="dropout")
     verdict = judge_stopped(launcher, combination, random.Random(name))
     assert verdict.outcome == AGREES, verdict.detail
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("name", "options", "repeated"),
+    [
+        *(
+            pytest.param("shard", {"framework": framework, "wrapper": wrapper}, 0, id=f"{framework}-{wrapper}")
+            for framework in ("trainer", "accelerate")
+            for wrapper in ("fsdp", "zero3")
+        ),
+        pytest.param("keep_best", {"moment": "evaluation"}, 0, id="during an evaluation"),
+        pytest.param("keep_best", {"moment": "save"}, 0, id="during its own save"),
+        pytest.param("keep_best", {"moment": "kill"}, 2, id="killed in its own save"),
+    ],
+)
+def test_a_librarys_checkpoints_continue_a_stopped_script(launcher, name, options, repeated):
+    expected, updates = launcher.run_library(name, options, ["plain"])
+    found = launcher.run_library(name, options, ["stopped", "resumed"])
+    torch.testing.assert_close(found, (expected, updates + repeated), rtol=1e-4, atol=2e-5)
 
 
 @pytest.mark.soak
