@@ -93,6 +93,7 @@ def test_a_stopped_script_gives_the_uninterrupted_plain_scripts_results(launcher
             for framework in ("trainer", "accelerate")
             for wrapper in ("fsdp", "zero3")
         ),
+        pytest.param("shard", {"framework": "trainer", "wrapper": "fsdp", "lora": True}, 0, id="trainer-fsdp-lora"),
         pytest.param("keep_best", {"moment": "evaluation"}, 0, id="during an evaluation"),
         pytest.param("keep_best", {"moment": "save"}, 0, id="during its own save"),
         pytest.param("keep_best", {"moment": "kill"}, 2, id="killed in its own save"),

@@ -45,11 +45,11 @@ def read_steps(folder):
 
 
 def read_curve(folder):
-    """Return the steps and losses of the only MLflow run."""
+    """Return the steps and losses of the only MLflow run. The end of a start logs its last point again."""
     file = folder / "mlflow.db"
     client = MlflowClient(f"sqlite:///{file}")
     (run,) = client.search_runs([experiment.experiment_id for experiment in client.search_experiments()])
-    return sorted((point.step, point.value) for point in client.get_metric_history(run.info.run_id, "loss"))
+    return sorted({(point.step, point.value) for point in client.get_metric_history(run.info.run_id, "loss")})
 
 
 @pytest.fixture(autouse=True)

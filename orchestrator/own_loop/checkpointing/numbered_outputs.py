@@ -1,4 +1,4 @@
-"""The files and folders that a script names anew at every start, by the time or a serial number.
+"""The files and folders that a script names anew at every start, by the time, a serial number or a UUID.
 
 A resumed script knows its best score, and so expects the best model in its folder. Pointing its variables to the
 earlier folder would miss the paths that libraries hold, so the new folder gets the earlier files.
@@ -18,7 +18,7 @@ from typing import Any
 
 import psutil
 
-NUMBER = re.compile(r"\d+")
+VARYING = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{6,}|\d+")  # a UUID, a hash or a number
 MAX_PATH = 1024
 MAX_SETTINGS = 256
 CLOCK_SLACK_S = 60.0
@@ -39,9 +39,11 @@ def carry_outputs(outputs: Mapping[str, str], variables: Iterable[tuple[str, Any
     """Give each path that differs from an earlier output only by its numbers the files that it lacks."""
     pairs = {(outputs[name], path) for name, path in _list_paths(variables) if outputs.get(name, path) != path}
     for earlier, current in sorted(pairs):
-        if NUMBER.split(earlier) == NUMBER.split(current):
+        if VARYING.split(earlier) == VARYING.split(current):
             try:
                 _link_missing(Path(earlier), Path(current))
+                if os.environ.get("LOCAL_RANK", "0") == "0":
+                    print(f"autosave: {current} shares the files of {earlier}", file=sys.stderr, flush=True)
             except OSError as error:
                 print(f"autosave: {current} lacks files of the earlier start: {error}", file=sys.stderr, flush=True)
 
@@ -51,7 +53,7 @@ def _list_paths(variables: Iterable[tuple[str, Any]]) -> Iterator[tuple[str, str
     for name, value in variables:
         items = islice(value.items(), MAX_SETTINGS) if type(value) is dict else [("", value)]
         for key, item in items:
-            if isinstance(item, str | Path) and len(str(item)) < MAX_PATH and NUMBER.search(str(item)):
+            if isinstance(item, str | Path) and len(str(item)) < MAX_PATH and VARYING.search(str(item)):
                 yield f"{rank} {name} {key}", str(item)
 
 

@@ -8,7 +8,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -43,7 +44,8 @@ class Resumption:
         may_jump: Callable[[str, int | None], bool],
     ) -> None:
         self.checkpoint = checkpoint
-        self.record = self._read(lambda: read_record(checkpoint, rank, device))
+        with self.explain_errors():
+            self.record = read_record(checkpoint, rank, device)
         self.has_begun = False
         self.is_resized = checkpoint.manifest.world_size != world_size
         self.jumps = LoopJumps(self.record.numbers, may_jump)
@@ -53,7 +55,8 @@ class Resumption:
 
     def begin(self, state: TrainingState) -> None:
         self.has_begun = True
-        self._read(lambda: state.load(self.checkpoint.path, self.record.own))
+        with self.explain_errors():
+            state.load(self.checkpoint.path, self.record.own)
 
     def begin_epoch(self, state: TrainingState, peers: Peers, loaders: Sequence[Any], accumulate: int) -> int:
         """Return the number of batches to leave out."""
@@ -65,8 +68,8 @@ class Resumption:
         data_order.write_samplers(loaders, start.samplers)
         length = data_order.count_batches(loaders[0])
         if self.is_resized and start.length:
-            return int(record.batches * length // start.length // accumulate * accumulate)
-        return int(record.batches)
+            return record.batches * length // start.length // accumulate * accumulate
+        return record.batches
 
     def find_difference(self, loops: Mapping[str, Any], start: EpochStart, order: int, weights: int) -> str:
         """Return how the script, just before its step, differs from the one that has saved, or ""."""
@@ -90,9 +93,11 @@ class Resumption:
         if not self._was_present:  # or it would share another rank's dropout
             torch.manual_seed(int(torch.randint(sys.maxsize >> 1, ())) + self._rank)
 
-    def _read(self, action: Callable[[], Any]) -> Any:
+    @contextmanager
+    def explain_errors(self) -> Iterator[None]:
+        """Enclose the loading of the checkpoint. Raises LoopError."""
         try:
-            return action()
+            yield
         except list_errors() as error:
             raise LoopError(
                 f"the checkpoint {self.checkpoint.path} cannot be loaded ({type(error).__name__}: {error}). Undo any "

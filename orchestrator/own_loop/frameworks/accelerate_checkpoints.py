@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,18 @@ from ripieno.private_names import get_private
 SUBFOLDER = "accelerate"
 SHARED_BYTES = 16 << 20
 """A registered object with more, such as a moving average, is taken to be equal on all ranks that have it."""
+
+
+@contextmanager
+def shard_checkpoints(accelerator: Accelerator) -> Iterator[None]:
+    """Let each rank of FSDP2 save and load its own shards, where the script's setting would gather all on rank 0."""
+    with ExitStack() as stack:
+        if accelerator.is_fsdp2:
+            plugin = accelerator.state.fsdp_plugin
+            for name in ("state_dict_type", "state_dict_config", "optim_state_dict_config"):
+                stack.enter_context(replace_attribute(plugin, name, None))
+            plugin.set_state_dict_type("SHARDED_STATE_DICT")
+        yield
 
 
 class AccelerateCheckpoints(TrainingState):
@@ -43,6 +56,7 @@ class AccelerateCheckpoints(TrainingState):
             replace_attribute(project, "automatic_checkpoint_naming", False),
             replace_attribute(project, "iteration", project.iteration),
             replace_attribute(self._accelerator, "_custom_objects", []),
+            shard_checkpoints(self._accelerator),
         ):
             self._accelerator.save_state(str(folder / SUBFOLDER), safe_serialization=False)  # keeps tied weights
         rank = self._accelerator.process_index
@@ -57,7 +71,7 @@ class AccelerateCheckpoints(TrainingState):
         return {"checkpoints": project.iteration, "rank": rank, "files": files}
 
     def load(self, folder: Path, own: Any) -> None:
-        with replace_attribute(self._accelerator, "_custom_objects", []):
+        with replace_attribute(self._accelerator, "_custom_objects", []), shard_checkpoints(self._accelerator):
             Accelerator.load_state(self._accelerator, str(folder / SUBFOLDER))  # ours would count it as the script's
         self._accelerator.project_configuration.iteration = own["checkpoints"]
         registered = self._name_registered()

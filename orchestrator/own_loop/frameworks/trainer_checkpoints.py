@@ -17,6 +17,7 @@ from ripieno.orchestrator.own_loop.checkpointing.autosave import OWN_CHECKPOINT,
 from ripieno.orchestrator.own_loop.checkpointing.data_order import count_batches
 from ripieno.orchestrator.own_loop.checkpointing.interfaces import TrainingState
 from ripieno.orchestrator.own_loop.checkpointing.loader_replay import LoaderReplay
+from ripieno.orchestrator.own_loop.frameworks.accelerate_checkpoints import shard_checkpoints
 from ripieno.orchestrator.own_loop.frameworks.attribute_replacement import replace_attribute
 from ripieno.orchestrator.own_loop.frameworks.trainer_replica import Progress, TrainerReplica
 from ripieno.private_names import get_private
@@ -38,7 +39,8 @@ class TrainerCheckpoints(TrainingState):
     def __init__(self, trainer: Any, backups: TrainerReplica | None) -> None:
         self._trainer = trainer
         self._backups = backups
-        self._progress = _OwnProgress(trainer, lambda optimizer, scheduler: None)
+        self._loading = ExitStack()  # until the library has loaded its files
+        self._progress = _OwnProgress(trainer, lambda optimizer, scheduler: self._loading.close())
         self._autosave: Autosave | None = None
         self._epoch_iterator: object = None
 
@@ -51,7 +53,7 @@ class TrainerCheckpoints(TrainingState):
             yield requested
             return
         self._autosave = autosave
-        with closing(autosave), ExitStack() as stack:
+        with closing(autosave), ExitStack() as stack, self._loading:
             trainer.add_callback(self._progress)
             stack.callback(trainer.remove_callback, self._progress)
             if requested:
@@ -60,6 +62,8 @@ class TrainerCheckpoints(TrainingState):
                 requested = str(next(resumption.checkpoint.path.glob("checkpoint-*")))
                 stack.enter_context(replace_attribute(trainer.args, "ignore_data_skip", False))
                 stack.enter_context(replace_attribute(trainer.args, "eval_on_start", False))
+                self._loading.enter_context(shard_checkpoints(trainer.accelerator))
+                self._loading.enter_context(resumption.explain_errors())
             yield requested
 
     def follow(self, epoch_iterator: Any) -> Any:
@@ -101,7 +105,7 @@ class TrainerCheckpoints(TrainingState):
         save_model = getattr(trainer.model, "save_pretrained", None)
         if save_model and "save_original_format" in signature(save_model).parameters:  # whose names it cannot load
             replaced.append((trainer.model, "save_pretrained", partial(save_model, save_original_format=False)))
-        with ExitStack() as stack:
+        with ExitStack() as stack, shard_checkpoints(trainer.accelerator):
             for owner, name, value in replaced:
                 stack.enter_context(replace_attribute(owner, name, value))
             (folder / f"checkpoint-{trainer.state.global_step}").mkdir(exist_ok=True)

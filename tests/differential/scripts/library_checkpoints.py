@@ -33,7 +33,13 @@ def run_rank(argument):
     dist.destroy_process_group()
 
 
-def shard(start, **options):
+def shard(start, lora=False, **options):
+    if lora:
+        import peft
+
+        make_model = fine_tuning.make_model
+        config = peft.LoraConfig(task_type="CAUSAL_LM", init_lora_weights=False)
+        fine_tuning.make_model = lambda *args: peft.get_peft_model(make_model(*args), config)
     if start == "stopped":
         register_optimizer_step_post_hook(lambda *_: request_stop())
     result = fine_tuning.run_case({} if start == "plain" else {"rebatch": False}, **options)
