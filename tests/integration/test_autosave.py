@@ -7,9 +7,11 @@ from collections import Counter
 import pytest
 import torch
 
+from ripieno.cluster.forkserver import ForkServer
 from ripieno.distributed import register_state
 from ripieno.errors import LoopError
 from ripieno.orchestrator.core.event_and_action_types import AUTOSAVE_AGE, AUTOSAVE_DURATION
+from ripieno.orchestrator.external_programs.autosave_channel import RankChannel
 from ripieno.orchestrator.own_loop.checkpointing.checkpoint_folder import CheckpointFolder
 from tests.support.autosave_node import open_channel, supervise
 from tests.support.forked_command import Command
@@ -31,7 +33,10 @@ class Run:
         """Run the script once, and return its notes."""
         options = self.options | changes
         ranks = options.pop("ranks", 1)
+        fork_server = options.pop("fork_server", None)
         self.channel = open_channel(self.folder, interval_s)
+        if options.pop("has_rival", False):
+            RankChannel(self.channel.settings, 0)
         variables = {"WORLD_SIZE": str(ranks), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
         variables |= {"GLOO_SOCKET_IFNAME": "lo", **(self.channel.make_variables() if saves else {})}
         output = self.folder / "output"
@@ -43,6 +48,7 @@ class Run:
                 json.dumps(options),
                 output=output,
                 folder=self.folder,
+                fork_server=fork_server,
                 environment=variables | {"RANK": str(rank), "LOCAL_RANK": str(rank)},
             )
             for rank in range(ranks)
@@ -194,6 +200,24 @@ def test_no_step_continues_on_other_data(tmp_path, data):
     assert run.channel.needs_restart
     assert [values[0] for values in run.stop_in(2)] == [1, 2]
     assert AUTOSAVE_DURATION not in run.channel.measure()
+
+
+@SOAK
+@pytest.mark.parametrize("change", [{"rate": 0.01}, {"has_rival": True}], ids=["another rate", "a parallel training"])
+def test_another_training_of_the_command_does_not_get_the_checkpoint(tmp_path, change):
+    Run(tmp_path, loop="while").stop_in(6)
+    other = Run(tmp_path, loop="while", **change)
+    assert other.start() == other.run_uninterrupted()
+
+
+@SOAK
+@pytest.mark.standin
+@pytest.mark.parametrize("wrapper", ["plain", "backup"])
+def test_a_script_on_a_gpu_continues_with_its_dropout(tmp_path, wrapper):
+    run = Run(tmp_path, loop="counters", data="on the GPU", wrapper=wrapper, fork_server=ForkServer.get_inherited())
+    notes = run.stop_in(6)
+    assert run.find_latest(), run.output
+    assert notes + run.start() == run.run_uninterrupted(), run.output
 
 
 def test_register_state_names_what_it_cannot_save():

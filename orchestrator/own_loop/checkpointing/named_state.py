@@ -77,7 +77,8 @@ class NamedState(TrainingState):
         if tensors:
             with _open_library() as library:
                 planner = library.DefaultSavePlanner(dedup_save_to_lowest_rank=True)
-                library.save(tensors, checkpoint_id=folder / "tensors", planner=planner)
+                writer = library.FileSystemWriter(folder / "tensors", per_thread_copy_ahead=0)  # pins no host memory
+                library.save(tensors, storage_writer=writer, planner=planner)
         return states
 
     def load(self, folder: Path, own: Any) -> None:

@@ -56,7 +56,9 @@ class Reshuffler:
 class Training:
     """`events` names a function of this module for some steps, each of which is called once, within that step."""
 
-    def __init__(self, wrapper="plain", data="shuffled", events=None, dropout=0.3, accumulate=2, slow_rank=None):
+    def __init__(
+        self, wrapper="plain", data="shuffled", events=None, dropout=0.3, accumulate=2, slow_rank=None, rate=0.05
+    ):
         self.events = events or {}
         self.rank = int(os.environ["RANK"])
         self.ranks = int(os.environ["WORLD_SIZE"])
@@ -68,12 +70,15 @@ class Training:
         random.seed(0)
         self.loader = self.make_loader(data)
         self.net = nn.Sequential(nn.Linear(4, 8), nn.Dropout(dropout), nn.Linear(8, 2))
-        self.model = self.net
+        self.device = "cpu"
+        if data == "on the GPU":
+            self.device = torch.accelerator.current_accelerator()
+        self.model = self.net.to(self.device)
         if wrapper == "fsdp":
             from torch.distributed.fsdp import fully_shard
 
             fully_shard(self.net, mesh=dist.init_device_mesh("cpu", (self.ranks,)))
-        self.optimizer = torch.optim.Adam(self.net.parameters(), 0.05)
+        self.optimizer = torch.optim.Adam(self.net.parameters(), rate)
         if wrapper == "backup":
             self.model = BackupWorkers(self.net, self.optimizer, quorum="full" if slow_rank is None else 1)
             return
@@ -104,7 +109,7 @@ class Training:
 
     def compute_loss(self, batch):
         time.sleep(self.pause_s)
-        return (self.model(batch[0]) - batch[1]).square().mean()
+        return (self.model(batch[0].to(self.device)) - batch[1].to(self.device)).square().mean()
 
     def take_step(self, step, *shown):
         self.strike()
