@@ -7,7 +7,7 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import suppress
 from copy import copy
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, NoReturn, TypeAlias
 
 import numpy as np
 import torch
@@ -25,13 +25,7 @@ OPTIONS = (
     *("prefetch_factor", "persistent_workers"),
 )
 RANK_ATTRIBUTES = ("rank", "process_index")  # PyTorch's name and Accelerate's
-
-
-class UnsharedSampler(LoopError):
-    """A rank cannot derive the other ranks' batches from its sampler. The arguments are the reason and its fix."""
-
-    def __str__(self) -> str:
-        return "batches cannot be shared, because {}. {}.".format(*self.args)
+UNSHARED = "batches cannot be shared, because "
 
 
 def find_distributed_sampler(loader: DataLoader[Any]) -> Any:
@@ -104,7 +98,7 @@ class BatchLoader(BatchReader):
         self._sharded = find_distributed_sampler(loader)
         if self._sharded is None or getattr(self._sharded, "num_replicas", world_size) != world_size:
             name = type(getattr(self._batches, "sampler", self._batches)).__name__
-            raise UnsharedSampler(
+            _refuse_sampler(
                 f"{name} does not divide one data set among all {world_size} ranks",
                 "Pass sampler=DistributedSampler(dataset)",
             )
@@ -142,9 +136,9 @@ class BatchLoader(BatchReader):
                 shards.append(list(batches))
             set_epoch(epoch)
         if not all(map(np.array_equal, shards.pop(), shards[0])):
-            raise UnsharedSampler("the sampler's order differs between calls", "Derive it from a seed and `set_epoch`")
+            _refuse_sampler("the sampler's order differs between calls", "Derive it from a seed and `set_epoch`")
         if {len(shard) for shard in shards} != {len(self._batches)}:
-            raise UnsharedSampler("the sampler gives the ranks unequal numbers of batches", "Pad or drop the last ones")
+            _refuse_sampler("the sampler gives the ranks unequal numbers of batches", "Pad or drop the last ones")
         return shards
 
     def _find_seeded(self) -> Any:
@@ -181,6 +175,10 @@ class _Batched:
 
     def __setattr__(self, name: str, value: object) -> None:
         setattr(self._dataset, name, value)
+
+
+def _refuse_sampler(reason: str, fix: str) -> NoReturn:
+    raise LoopError(f"{UNSHARED}{reason}. {fix}.")
 
 
 def _find_rank(sampler: object) -> str:

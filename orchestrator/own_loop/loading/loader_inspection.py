@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.own_loop.loading.batch_loading import BatchLoader, UnsharedSampler, has_own_iteration
+from ripieno.orchestrator.own_loop.loading.batch_loading import UNSHARED, BatchLoader, has_own_iteration
 from ripieno.orchestrator.own_loop.loading.seeded_reading import borrow_generators
 
 GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
@@ -64,8 +64,8 @@ def _try_sampler(loader: DataLoader[Any], ranks: int) -> str:
         with borrow_generators():
             batches = BatchLoader(DataLoader(loader.dataset, batch_sampler=_copy_sampler(loader.batch_sampler)), ranks)
             batches.list_shards(batches.sampler_epoch, 0)
-    except UnsharedSampler as error:
-        return str(error.args[0])
+    except LoopError as error:
+        return str(error).removeprefix(UNSHARED).partition(". ")[0]
     return ""
 
 
