@@ -9,6 +9,7 @@ from inspect import signature
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
@@ -64,6 +65,8 @@ class TrainerCheckpoints(TrainingState):
                 stack.enter_context(replace_attribute(trainer.args, "eval_on_start", False))
                 self._loading.enter_context(shard_checkpoints(trainer.accelerator))
                 self._loading.enter_context(resumption.explain_errors())
+            if requested and trainer.args.device.type == "cpu":  # transformers 5.0 would fail to load to "cpu:0"
+                self._loading.enter_context(replace_attribute(trainer.args, "_setup_devices", torch.device("cpu")))
             yield requested
 
     def follow(self, epoch_iterator: Any) -> Any:
