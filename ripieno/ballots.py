@@ -152,7 +152,7 @@ class Part(NamedTuple):
 
 
 class Wish(IntEnum):
-    """What a script's rank wants all to do for their automatic checkpoints before the next step. The greatest holds."""
+    """A rank's checkpoint request. Before the next step, all ranks act on the highest one."""
 
     NOTHING = 0
     CHECK = 1  # find out whether the loop could be resumed

@@ -1,4 +1,4 @@
-"""A restarted script finds its earlier files in a folder that it names anew."""
+"""A restarted script finds its earlier files in a folder whose name has changed."""
 
 import pytest
 

@@ -49,7 +49,7 @@ def register_state(model: nn.Module, *state: Any) -> None:
 
 
 class NamedState(TrainingState):
-    """Tensors with a parameter's shape are written once, and can be sharded anew. Each rank keeps the rest."""
+    """Tensors with a parameter's shape are written once, and can be resharded. Each rank keeps the rest."""
 
     registration = "Pass it to register_state"
 

@@ -1,4 +1,4 @@
-"""The files and folders that a script names anew at every start, by the time, a serial number or a UUID.
+"""The files and folders whose names change at every start, by a timestamp, a serial number or a UUID.
 
 A resumed script knows its best score, and so expects the best model in its folder. Pointing its variables to the
 earlier folder would miss the paths that libraries hold, so the new folder gets the earlier files.
