@@ -23,6 +23,7 @@ from ripieno.orchestrator.html_report.run_charts_and_metrics import (
     load_tables,
     select_headline_metrics,
 )
+from ripieno.orchestrator.models.trial_table_rows import TRIALS
 from ripieno.orchestrator.progress import Frame
 from ripieno.orchestrator.progress.text_and_json_output import SAVING as LEAVING
 from ripieno.orchestrator.progress.text_and_json_output import format_connected, format_rates
@@ -59,7 +60,6 @@ from ripieno.orchestrator.ui.search_trials import Trials
 from ripieno.orchestrator.ui.tables import Column, build_table, format_age
 from ripieno.orchestrator.ui.worker_tables import build_lost_ranks, build_worker_sections, describe_stragglers
 from ripieno.orchestrator.verbs.federate.natural_partition import label_clients
-from ripieno.orchestrator.verbs.search.results.trial_table_rows import TRIALS
 from ripieno.orchestrator.verbs.spec_summary import summarize_stored_spec
 
 IMPORTANCE, CLIENT_METRICS = "importance.arrow", "client_metrics.arrow"

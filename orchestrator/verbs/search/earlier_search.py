@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.models.trial_table_rows import format_config_value
 from ripieno.orchestrator.searching.duplicate_trial_avoidance import Proposals, drop_duplicates, sample_uniform
 from ripieno.orchestrator.searching.samplers import truncate_history
 from ripieno.orchestrator.searching.search_space import Choice, Config, Parameter, Space
@@ -28,7 +29,6 @@ from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import find_run
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.verbs.search.constraint_validation import add_constraints
-from ripieno.orchestrator.verbs.search.results.trial_table_rows import format_config_value
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial
 
 CONFIG = "config."

@@ -14,6 +14,11 @@ from zipfile import ZipFile
 from ripieno.cluster.zip_archives import extract_files
 from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.objective_function_trial_requests import SECONDS
+from ripieno.orchestrator.models.trial_table_rows import (
+    TRIALS,
+    TrialRow,
+    build_trial_table,
+)
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.search_objectives.shared_paths import describe_shared_paths
 from ripieno.orchestrator.searching.trial_score import WORST
@@ -25,11 +30,6 @@ from ripieno.orchestrator.verbs.search.failed_leaders import (
     tag_failed_leaders,
 )
 from ripieno.orchestrator.verbs.search.results.ended_trials import build_trial_run
-from ripieno.orchestrator.verbs.search.results.trial_table_rows import (
-    TRIALS,
-    TrialRow,
-    build_trial_table,
-)
 from ripieno.orchestrator.verbs.search.strategy.objective_function_search import ObjectiveTrials
 from ripieno.orchestrator.verbs.search.strategy.search_limits import warn_of_failed_majority
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, count_causes

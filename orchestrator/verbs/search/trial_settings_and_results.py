@@ -8,6 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 from ripieno import behaviors
 from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy
+from ripieno.orchestrator.models.trial_table_rows import (
+    TRIALS,
+    TrialRow,
+    build_trial_table,
+    format_config_value,
+)
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.trial_score import WORST
@@ -15,12 +21,6 @@ from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.verbs.search.federated.trial_parameters import build_federated_settings
 from ripieno.orchestrator.verbs.search.preflight_checks import get_trial_defaults
-from ripieno.orchestrator.verbs.search.results.trial_table_rows import (
-    TRIALS,
-    TrialRow,
-    build_trial_table,
-    format_config_value,
-)
 from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas
 from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrialPlan
 from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import TrialSearch

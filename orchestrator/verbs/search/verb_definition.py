@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from ripieno import behaviors
 from ripieno.orchestrator.core.event_and_action_types import WORKER, Json
+from ripieno.orchestrator.models.trial_table_rows import TrialRow, format_config_value
 from ripieno.orchestrator.quorum import First
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
@@ -43,7 +44,6 @@ from ripieno.orchestrator.verbs.search.failed_leaders import (
 from ripieno.orchestrator.verbs.search.federated.spec_validation import has_proxy_rule, list_federated_notices
 from ripieno.orchestrator.verbs.search.federated.table_notes import list_trial_warnings
 from ripieno.orchestrator.verbs.search.preflight_checks import check_search, get_trial_defaults, plan_dry_run
-from ripieno.orchestrator.verbs.search.results.trial_table_rows import TrialRow, format_config_value
 from ripieno.orchestrator.verbs.search.spec_validation import uses_supernet, validate_search
 from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
 from ripieno.orchestrator.verbs.search.strategy.search_limits import BUDGET_USED, warn_of_failed_majority

@@ -11,12 +11,12 @@ import pytest
 from mlflow import MlflowClient
 
 from ripieno.orchestrator.models.model_reference_resolution import SourceMissing
+from ripieno.orchestrator.models.trial_table_rows import TrialRow, build_trial_table
 from ripieno.orchestrator.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.verbs.search.earlier_search import WarmStartInvalid, resolve_earlier_search
-from ripieno.orchestrator.verbs.search.results.trial_table_rows import TrialRow, build_trial_table
 from tests.support.tracked_runs import sqlite_uri
 
 pytestmark = pytest.mark.slow

@@ -9,6 +9,7 @@ import pytest
 from ripieno.orchestrator.core.event_and_action_types import HOST, Cause, EventBatch, Failure, Joined, Result
 from ripieno.orchestrator.html_report.run_charts_and_metrics import load_tables
 from ripieno.orchestrator.journal.records import Resumed
+from ripieno.orchestrator.models.trial_table_rows import TrialRow, build_trial_table
 from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
@@ -18,7 +19,6 @@ from ripieno.orchestrator.ui.run_data_cache import Source
 from ripieno.orchestrator.ui.run_logs import find_first_error, read_output
 from ripieno.orchestrator.ui.search_trials import Trials
 from ripieno.orchestrator.ui.tables import search_items, sort_items
-from ripieno.orchestrator.verbs.search.results.trial_table_rows import TrialRow, build_trial_table
 from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency
 from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.workers.in_process_task_loading import LocalTask

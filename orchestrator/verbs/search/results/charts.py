@@ -8,6 +8,7 @@ from itertools import accumulate
 from math import nan
 from typing import TYPE_CHECKING, Any
 
+from ripieno.orchestrator.models.trial_table_rows import format_config_value
 from ripieno.orchestrator.result_files.arrow_tables import read_metadata
 from ripieno.orchestrator.result_files.chart_types import (
     PALETTE,
@@ -18,7 +19,6 @@ from ripieno.orchestrator.result_files.chart_types import (
     build_band,
     classify_values,
 )
-from ripieno.orchestrator.verbs.search.results.trial_table_rows import format_config_value
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from ripieno.orchestrator.core.engine_interfaces import Strategy
+from ripieno.orchestrator.models.trial_table_rows import format_config_value
 from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking import ChildRun
 from ripieno.orchestrator.tracking.failure_tags import CAUSE
-from ripieno.orchestrator.verbs.search.results.trial_table_rows import format_config_value
 from ripieno.orchestrator.verbs.search.strategy.objective_function_search import ObjectiveTrials
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status
 

@@ -13,6 +13,12 @@ import pyarrow as pa
 from msgspec import structs
 
 from ripieno.orchestrator.core.event_and_action_types import Json, Ref
+from ripieno.orchestrator.models.trial_table_rows import (
+    TRIALS,
+    TrialRow,
+    build_trial_table,
+    format_config_value,
+)
 from ripieno.orchestrator.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.result_files.png_charts import draw_charts
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
@@ -27,12 +33,6 @@ from ripieno.orchestrator.verbs.federate.results.method_names import METHOD_TAG
 from ripieno.orchestrator.verbs.search.federated.table_notes import find_federation
 from ripieno.orchestrator.verbs.search.results.charts import TrialCharts, chart_importance
 from ripieno.orchestrator.verbs.search.results.optuna_study import infer_space
-from ripieno.orchestrator.verbs.search.results.trial_table_rows import (
-    TRIALS,
-    TrialRow,
-    build_trial_table,
-    format_config_value,
-)
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial
 from ripieno.trainers.weights.model_description import read_description, read_model_arguments
 
