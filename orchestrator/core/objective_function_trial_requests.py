@@ -79,3 +79,8 @@ def thin_points(points: list[tuple[float, float]]) -> None:
     """Drop every other point of a learning curve, except the last, until at most `MAX_POINTS` are left."""
     while len(points) > MAX_POINTS:
         del points[1:-1:2]
+
+
+def is_checkpoint_path(ref: str) -> bool:
+    """Return True if a checkpoint's reference is the path of a folder. Earlier releases stored a value instead."""
+    return "/" in ref
