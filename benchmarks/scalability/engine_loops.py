@@ -32,6 +32,7 @@ from ripieno.orchestrator.worker_pools.latency_models import Latency, ShiftedExp
 from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
 
 WORKERS = 8
+MODEL_BASED, SUGGESTIONS = ("tpe", "gp", "nsga2"), 8
 SAMPLED = 20  # clients per round
 
 OUTPUTS: Mapping[str, Iterable[str]] = {
@@ -168,15 +169,36 @@ def _trials(searcher: str, trials: int, workers: int) -> Run:
 
 
 def _search(searcher: str, size: int, folder: Path) -> Run:
-    return _trials(searcher, _count_trials(searcher, size), WORKERS)
+    return _trials(searcher, size, WORKERS)
 
 
-def _count_trials(searcher: str, size: int) -> int:
-    return size // 10 if searcher == "gp" else size
+def _suggestions(name: str, size: int, folder: Path) -> Run:
+    """Prepare a few suggestions after `size` trials. All come from the model, and none from its random phase."""
+    space = Space(tuple(Parameter(f"x{number}", Float(0.0, 1.0)) for number in range(4)))
+    scope = Scope(space, 3, 2 * size + WORKERS + SUGGESTIONS, 1.0)
+    searcher = SEARCHERS[name](scope)
+    state = searcher.state
+
+    def score(trial: int) -> float:
+        return float(hash_to_uniform(7, trial) / 20 - sum((x - 0.4) ** 2 for x in state.configs[trial].values()))
+
+    def run(count: int = SUGGESTIONS) -> int:
+        for _ in range(count):
+            oldest = len(state.configs) - WORKERS
+            searcher.told(oldest, score(oldest))
+            searcher.next()
+        return count
+
+    state.configs = [dict(scope.config(trial)) for trial in range(size + WORKERS)]
+    state.scores = [*map(score, range(size)), *[None] * WORKERS]
+    state.running = WORKERS
+    run(1)  # imports, and the first pass over all trials
+    return run
 
 
 def _describe_search(searcher: str) -> Loop:
-    return Loop(f"trials, {searcher}", partial(_search, searcher), WHY.get(searcher, ""))
+    prepare = _suggestions if searcher in MODEL_BASED else _search
+    return Loop(f"trials, {searcher}", partial(prepare, searcher), WHY.get(searcher, ""))
 
 
 def _search_workers(size: int, folder: Path) -> Run:
@@ -198,7 +220,7 @@ def _candidates(size: int, folder: Path) -> Run:
 
 HISTORY = "each suggestion reads the earlier trials, up to the newest 275"
 PBT = "the population is ranked for every segment; it is only as large as the pool"
-GP = "a Gaussian process is fitted to the earlier trials, so it runs a tenth of the trials"
+GP = "a Gaussian process is fitted to the earlier trials, up to the newest 75 and the best 25"
 WHY = {"tpe": HISTORY, "nsga2": HISTORY, "gp": GP, "pbt": PBT}
 SOUP = "a greedy soup averages all its members again for each candidate"
 

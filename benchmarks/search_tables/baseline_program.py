@@ -10,13 +10,14 @@ import json
 import logging
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from heapq import heappop, heappush
 from itertools import islice
 from math import ceil
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from benchmarks.search_tables.compared_searchers import CURVES, WHOLE, Method, Methods
+from benchmarks.search_tables.compared_searchers import CURVES, IN_FLIGHT, WHOLE, Method, Methods
 from benchmarks.search_tables.lcbench_surrogate import Surrogate
 from benchmarks.search_tables.search_problem import SearchProblem, TrainingSegment
 from benchmarks.search_tables.suite_interface import Suite
@@ -26,28 +27,36 @@ SLOTS = 4
 Curves: TypeAlias = dict[str, tuple[list[float], Iterator[float]]]
 """Per configuration, the accuracies looked up so far and an iterator for the rest. Shared between methods."""
 
-METHODS: Mapping[str, Methods] = {"curves": CURVES, "tables": WHOLE}
+FLIGHTS = {f"{slots} in flight": slots for slots in (4, 64, 256)}
+FLIGHT_BUDGETS = (128, 512)
+"""The worlds that search the tables with this many trials at once, and the finished trials at which they are scored.
+
+They have no seed noise, which would make up most of every method's regret after so many trials.
+"""
+
+METHODS: Mapping[str, Methods] = {"curves": CURVES, "tables": WHOLE, **dict.fromkeys(FLIGHTS, IN_FLIGHT)}
 
 
 def run_search(
-    name: str, methods: Methods, suite: Suite, task: str, seed: int, curves: Curves
+    name: str, methods: Methods, suite: Suite, task: str, seed: int, curves: Curves, slots: int = SLOTS
 ) -> Iterator[tuple[int, float]]:
     """Yield each budget with the true accuracy of the trial that the search would return then."""
     entry, ranges = methods[name], suite.ranges(task)
     for budgets in [[one] for one in suite.budgets] if entry.sized else [suite.budgets]:
         method = entry.make(SearchProblem(ranges, suite.epochs, seed, budgets[-1]))
-        yield from zip(budgets, _simulate_search(method, suite, task, seed, curves, budgets), strict=True)
+        yield from zip(budgets, _simulate_search(method, suite, task, seed, curves, budgets, slots), strict=True)
 
 
 def _simulate_search(
-    method: Method, suite: Suite, task: str, seed: int, curves: Curves, budgets: Sequence[int]
+    method: Method, suite: Suite, task: str, seed: int, curves: Curves, budgets: Sequence[int], slots: int
 ) -> Iterator[float]:
     """Run a search on a clock that counts epochs, scoring the trial that looks best at each budget."""
     due: list[tuple[float, int, TrainingSegment]] = []
     now, spent, started, left = 0.0, 0.0, 0, list(budgets)
     best: tuple[float, Mapping[str, Any]] = (float("-inf"), {})
     while left:
-        while len(due) < SLOTS and (segment := method.next()) is not None:
+        room = min(slots, left[-1] - spent) if suite.epochs == 1 else slots  # later trials would end after the budget
+        while len(due) < room and (segment := method.next()) is not None:
             heappush(due, (now + segment.end - segment.start, started, segment))
             started += 1
         if not due:
@@ -70,7 +79,11 @@ def _simulate_search(
 
 def main(folder: str, seeds: str, every: str, file: str, *selected: str) -> None:
     logging.getLogger("syne_tune").setLevel(logging.ERROR)  # it warns about its own defaults
-    make: Mapping[str, Callable[[], Suite]] = {"curves": lambda: Surrogate(Path(folder)), "tables": Tables}
+    make: Mapping[str, Callable[[], Suite]] = {
+        "curves": lambda: Surrogate(Path(folder)),
+        "tables": Tables,
+        **dict.fromkeys(FLIGHTS, partial(Tables, FLIGHT_BUDGETS, is_noisy=False)),
+    }
     suites = {
         kind: factory() for kind, factory in make.items() if any(name.startswith(f"{kind}: ") for name in selected)
     }
@@ -82,7 +95,8 @@ def main(folder: str, seeds: str, every: str, file: str, *selected: str) -> None
                 curves: Curves = {}
                 for name in [name for name in METHODS[kind] if f"{kind}: {name}" in selected]:
                     if (kind, name, seed) not in finished:
-                        scores = dict(run_search(name, METHODS[kind], suites[kind], task, seed, curves))
+                        slots = FLIGHTS.get(kind, SLOTS)
+                        scores = dict(run_search(name, METHODS[kind], suites[kind], task, seed, curves, slots))
                         row = {"world": kind, "method": name, "task": task, "seed": seed, "accuracies": scores}
                         print(json.dumps({**row, "best": suites[kind].best(task)}), file=found, flush=True)
 

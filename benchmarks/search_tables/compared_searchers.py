@@ -110,3 +110,5 @@ WHOLE: Methods = {
     POLICY: Entry(_policy),
     "Optuna TPE": Entry(partial(OptunaMethod, False)),
 }
+
+IN_FLIGHT: Methods = {name: WHOLE[name] for name in ("random", "tpe", "cma_es", "gp", "Optuna TPE")}

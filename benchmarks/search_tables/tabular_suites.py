@@ -36,10 +36,11 @@ class Tables:
     """A tabular suite. One epoch is a full training. A trial sees one seed's accuracy and is scored by their mean."""
 
     epochs = 1
-    budgets = (25, 50)
     tasks = tuple(TASKS)
 
-    def __init__(self) -> None:
+    def __init__(self, budgets: Sequence[int] = (25, 50), *, is_noisy: bool = True) -> None:
+        self._is_noisy = is_noisy  # otherwise a trial sees the mean
+        self.budgets = budgets
         self._tables: dict[str, Mapping[str, Sequence[float]]] = {}
 
     def ranges(self, task: str) -> Ranges:
@@ -47,7 +48,7 @@ class Tables:
 
     def curve(self, task: str, config: Mapping[str, Any], seed: int) -> Iterator[float]:
         seeds = self._get_results(task, config)
-        yield Random(f"{seed} {sorted(config.items())}").choice(seeds)
+        yield Random(f"{seed} {sorted(config.items())}").choice(seeds) if self._is_noisy else fmean(seeds)
 
     def true_accuracy(self, task: str, config: Mapping[str, Any]) -> float:
         return fmean(self._get_results(task, config))
