@@ -17,6 +17,7 @@ from ripieno.orchestrator.search_objectives.objective_pickling import dump_text,
 from ripieno.orchestrator.search_objectives.optuna_user_study import StudyObjective, apply_record
 from ripieno.orchestrator.searching.nsga2_sampler import SteadyStateNsga2
 from ripieno.orchestrator.searching.optuna_adapter import HistoryStorage, silence_optuna
+from ripieno.orchestrator.searching.samplers import RUNNING_FOR_GP
 from ripieno.private_names import get_private, set_private
 
 MAX_SAMPLER_CHARS = 1 << 20
@@ -112,8 +113,12 @@ def _make_named_sampler(options: Mapping[str, Any], seed: int, *, is_steady: boo
 
 def _build_history(described: Mapping[str, Any], first: int) -> list[FrozenTrial]:
     distributions = [json_to_distribution(text) for text in described["distributions"]]
+    running = [number for number, state, *_ in described["trials"] if state == "RUNNING"]
+    hidden = set(running[:-RUNNING_FOR_GP] if described["sampler"]["name"] == "gp" else ())
     history = []
     for number, state, values, step, params, *stored in described["trials"]:
+        if number in hidden:
+            continue
         trial = FrozenTrial(
             number=first + number,
             trial_id=first + number + 1,

@@ -23,7 +23,6 @@ from ripieno.orchestrator.searching.duplicate_trial_avoidance import Sampler, sa
 from ripieno.orchestrator.searching.search_space import Config, Space
 from ripieno.orchestrator.searching.searcher_interface import Scope, TrialRecord
 from ripieno.orchestrator.searching.space_discretization import Category, discretize
-from ripieno.orchestrator.searching.trial_score import compute_pareto_front
 from ripieno.orchestrator.searching.unit_cube_encoding import MIDDLE, count_dimensions, decode_point, encode_config
 
 Startup: TypeAlias = Annotated[
@@ -40,6 +39,9 @@ Suggest: TypeAlias = Callable[[Space, Sequence[TrialRecord], int], Config]
 """Proposes a configuration from a history with at least one finished trial. All randomness comes from the seed."""
 
 BEST = 25  # Optuna's TPE treats at most this many trials as good
+RUNNING, RUNNING_FOR_GP = 256, 16
+"""The newest running trials that a model sees."""
+
 BINS = 5
 """Bins per range. The policy picks a bin, and the value is sampled uniformly within it."""
 
@@ -65,37 +67,59 @@ Propose: TypeAlias = Annotated[
 class ModelBasedSampler:
     """A `Sampler` that samples uniformly until `startup` trials have finished, then from a model.
 
-    The model sees the `newest` trials, the `BEST` best and the running ones, so the cost of a sample is bounded.
+    The model sees the `newest` trials, the `BEST` best, and at most `running` running ones. With several objectives, it
+    also sees at most `newest` trials of the Pareto front. The cost of a sample is therefore bounded.
     """
 
-    def __init__(self, suggest: Suggest, startup: int, newest: int) -> None:
+    def __init__(self, suggest: Suggest, startup: int, newest: int, running: int = RUNNING) -> None:
         self._suggest, self._startup, self._newest = suggest, startup, newest
+        self._running = running
 
     def __call__(self, scope: Scope, trial: int, attempt: int, history: Sequence[TrialRecord]) -> Config:
         history = [*scope.known, *history]
         if sum(record.score is not None for record in history) < self._startup:
             return sample_uniform(scope, trial, attempt)
         seed = Random(f"{scope.seed} draw {trial}{f' {attempt}' if attempt else ''}").getrandbits(32)
-        return self._suggest(scope.space, truncate_history(history, self._newest), seed)
+        return self._suggest(scope.space, truncate_history(history, self._newest, self._running), seed)
 
     def select(self, history: Sequence[TrialRecord]) -> list[int]:
         """Return the indices of the trials that this sample or a later one may use."""
-        return _select_trials(history, max(self._newest, self._startup))
+        return _select_trials(history, max(self._newest, self._startup), len(history))
 
 
-def truncate_history(history: Sequence[TrialRecord], newest: int) -> Sequence[TrialRecord]:
+def truncate_history(history: Sequence[TrialRecord], newest: int, running: int = RUNNING) -> Sequence[TrialRecord]:
     """Select the best, newest and running trials, in start order. With several objectives, add the Pareto front."""
-    return [history[number] for number in _select_trials(history, newest)]
+    return [history[number] for number in _select_trials(history, newest, running)]
 
 
-def _select_trials(history: Sequence[TrialRecord], newest: int) -> list[int]:
+def _select_trials(history: Sequence[TrialRecord], newest: int, running: int) -> list[int]:
     ended = [number for number, record in enumerate(history) if record.score is not None]
     best = set(nsmallest(BEST, ended, key=lambda number: (-(history[number].score or 0.0), number)))
-    best |= compute_pareto_front(
-        {number: (item.score or 0.0, *item.others) for number, item in enumerate(history) if item.others}
-    ).keys()
-    running = [number for number, record in enumerate(history) if record.score is None]
-    return sorted({*best, *ended[-newest:], *running})
+    scores = {number: (item.score or 0.0, *item.others) for number, item in enumerate(history) if item.others}
+    front = _select_front(scores, newest) if scores else []
+    unfinished = [number for number, record in enumerate(history) if record.score is None]
+    return sorted({*best, *front, *ended[-newest:], *unfinished[-running:]})
+
+
+def _select_front(scores: Mapping[int, tuple[float, ...]], most: int) -> list[int]:
+    """Return the Pareto front. Of a longer one than `most`, return trials at even distances along each objective."""
+    import numpy as np
+
+    numbers = sorted(scores, key=scores.__getitem__, reverse=True)  # no trial dominates an earlier one
+    columns = np.array([scores[number] for number in numbers]).T.copy()
+    is_kept = np.ones(len(numbers), dtype=bool)
+    for index in range(len(numbers)):
+        if is_kept[index]:
+            point, later = columns[:, index : index + 1], columns[:, index:]
+            is_kept[index:] &= (later > point).any(axis=0) | (later == point).all(axis=0)
+    front = np.flatnonzero(is_kept)
+    if len(front) <= most:
+        return [numbers[index] for index in front]
+    spread = []
+    for values in columns[:, front]:
+        targets = np.linspace(values.min(), values.max(), max(2, most // len(columns)))
+        spread += [numbers[front[np.abs(values - target).argmin()]] for target in targets]
+    return spread
 
 
 def make_tpe_sampler(startup: int, candidates: int = CANDIDATES) -> Sampler:
@@ -115,7 +139,7 @@ def make_gp_sampler(startup: int) -> Sampler:
     Source: Jones et al. 1998; optuna.samplers.GPSampler, with its defaults.
     Cost: about 0.1 s.
     """
-    return ModelBasedSampler(_suggest_gp, startup, newest=75)
+    return ModelBasedSampler(_suggest_gp, startup, newest=75, running=RUNNING_FOR_GP)
 
 
 def make_nsga2_sampler(population: int) -> Sampler:

@@ -132,6 +132,16 @@ def test_a_sampler_is_given_the_ranges_that_it_would_infer(trials: int) -> None:
     )
 
 
+def test_a_model_sees_a_bounded_history_that_spans_a_long_pareto_front() -> None:
+    front = [TrialRecord({"n": n}, float(n), (-float(n),)) for n in range(2000)]
+    dominated = [TrialRecord({"n": -1}, n - 0.5, (-n - 0.5,)) for n in range(1000)]
+    running = [TrialRecord({"n": n}, None) for n in range(2000, 3000)]
+    seen = [record.config["n"] for record in truncate_history([*dominated, *front, *running], 75, 16)]
+    assert len(seen) <= 75 + 75 + 25 + 16
+    assert {n // 100 for n in seen[:-16]} == set(range(20))
+    assert (seen[0], seen[-17:]) == (0, [1999, *range(2984, 3000)])
+
+
 def test_a_searcher_forgets_only_trials_that_its_sampler_would_not_use() -> None:
     def suggest(space, history, seed):
         assert history == truncate_history(list(map(TrialRecord, searcher.state.configs, searcher.state.scores)), 5)
