@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -178,8 +179,16 @@ def search(
         result = _read_result(run({**shared, "search": section}, ray_address=ray_address or address))
     for label, text in result.outcome.rows:
         if label == "warning":
-            warnings.warn(text, stacklevel=2)
+            warnings.warn(text, stacklevel=_find_caller_level())
     return replace(result, best_config=values.decode_config(result.best_config))
+
+
+def _find_caller_level() -> int:
+    """Return the `stacklevel` of the first caller outside this module."""
+    level = 1
+    while sys._getframe(level).f_globals is globals():
+        level += 1
+    return level
 
 
 def _search_study(objective: Any, study: optuna.Study, options: Mapping[str, Any]) -> SearchResult:

@@ -63,6 +63,7 @@ class TrialDetails(Struct, omit_defaults=True):
         optuna: At the trial's end: its "record" as JSON, the pickled "sampler", and a constraint that it "violated".
         requests: "stop" after `trial.study.stop()`, and "last" if the trial ends after its next report.
         messages: The next piece of the trial's messages to the advisor.
+        changed: The values outside the objective that the trial has changed, such as global variables.
     """
 
     config: dict[str, Any] = {}
@@ -73,6 +74,7 @@ class TrialDetails(Struct, omit_defaults=True):
     study_attrs: dict[str, str] = {}
     optuna: dict[str, str] = {}
     messages: str = ""
+    changed: dict[str, bool] = {}
 
 
 def thin_points(points: list[tuple[float, float]]) -> None:

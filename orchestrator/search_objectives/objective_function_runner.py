@@ -21,6 +21,7 @@ from typing import IO, Any, Literal, NamedTuple, TypeAlias
 from ripieno.cluster.device_errors import find_device_error
 from ripieno.orchestrator.search_objectives.import_seeding import ImportGenerators
 from ripieno.orchestrator.search_objectives.objective_loading import ObjectiveInvalid, load_function
+from ripieno.orchestrator.search_objectives.objective_state import ObjectiveState
 from ripieno.orchestrator.search_objectives.ray_in_trials import enter_trial_process, redirect_ray_init
 from ripieno.orchestrator.search_objectives.trial_api import (
     Report,
@@ -38,6 +39,8 @@ from ripieno.run_logging.log_functions import write_strings
 from ripieno.run_logging.scope import get_scope, log_to
 
 OWN_MODULES = (str(__package__), "ripieno.orchestrator.ray_tune", "ripieno.orchestrator.tune_adapter", "importlib")
+
+MAX_CHANGES = 6  # one more than a warning names
 
 Verdict: TypeAlias = Literal["continue", "prune", "stop"]
 
@@ -110,8 +113,12 @@ def serve(connection: Connection, *, owns_process: bool = True) -> None:
             )
             return
 
+        state = None
+        with suppress(Exception):  # the user's objects may raise anything
+            state = ObjectiveState(function) if owns_process else None
+
         def run_trial() -> Returned | Failed:
-            return _RunningTrial(connection.recv(), connection).run(function)
+            return _RunningTrial(connection.recv(), connection).run(function, state)
 
         redirect_ray_init()
         connection.send(loaded := Loaded(forks.prepare() if forks else ""))
@@ -135,7 +142,7 @@ class _RunningTrial:
         self._lock, self._pid, self._scope, self._outer = Lock(), os.getpid(), ExitStack(), get_scope()
         self._is_running, self._has_logged = True, False
 
-    def run(self, function: Callable[[Any], Any]) -> Returned | Failed:
+    def run(self, function: Callable[[Any], Any], state: ObjectiveState | None) -> Returned | Failed:
         link = TrialLink(self._start.trial, self._deliver, self._restore, self._record, self._tell, self._ask)
         thread_link.set(link)
         process_links.append(link)
@@ -157,6 +164,9 @@ class _RunningTrial:
         finally:
             if os.getpid() != self._pid:  # a fork of the objective must not serve trials
                 os._exit(0)
+            if state and (changed := state.list_changes(self._config)):
+                with suppress(TrialStopped):
+                    self._send(Details({"changed": dict.fromkeys(changed[:MAX_CHANGES], True)}))
             with self._lock:
                 self._is_running = False
                 if self._has_logged:

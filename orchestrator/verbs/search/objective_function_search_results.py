@@ -52,7 +52,8 @@ RESULT_MODULES = (
 
 def list_warnings(strategy: Strategy) -> Sequence[str]:
     assert isinstance(strategy, ObjectiveTrials)
-    return strategy.progress.warnings
+    state = strategy.progress
+    return [*state.warnings, state.changed_state] if state.changed_state else state.warnings
 
 
 def build_objective_tables(spec: Spec, strategy: Strategy) -> Mapping[str, pa.Table]:
@@ -103,6 +104,8 @@ def write_objective_results(finished: FinishedRun) -> Results:
         tags |= tag_failed_leaders(leaders)
         summary += _summarize_choice(rows, chosen, search.metric, trials_folder / str(chosen.trial))
         summary += summarize_failed_leaders(leaders)
+    if state.changed_state:
+        summary.append(("warning", state.changed_state))
     if shared := describe_shared_paths(trials_folder, str(Path.cwd())):
         summary.append(("warning", shared))
     return Results(

@@ -43,6 +43,7 @@ from ripieno.orchestrator.searching.searcher_interface import Searcher, Segment
 from ripieno.orchestrator.searching.searchers import Pbt
 from ripieno.orchestrator.searching.successive_halving_brackets import BUDGET_TOLERANCE
 from ripieno.orchestrator.searching.trial_score import WORST, add_to_front, to_score
+from ripieno.orchestrator.verbs.search.strategy.changed_state_warning import describe_changed_state
 from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import MIN_TIMEOUT_S, PATIENCE
 from ripieno.orchestrator.verbs.search.strategy.objective_search_state import (
     ActiveTrial,
@@ -392,6 +393,8 @@ class ObjectiveTrials(Strategy):
     def _record_details(self, number: int, details: TrialDetails) -> None:
         self._state.trials[number].add_details(details)
         self._state.active[number].is_ending |= "last" in details.requests
+        if details.changed and not self._state.changed_state:
+            self._state.changed_state = describe_changed_state(number, [*details.changed])
         if isinstance(self.searcher, OptunaStudy):
             self.searcher.record_details(number, details)
 

@@ -131,4 +131,5 @@ class State(Struct):
     traceback: str = ""  # the latest traceback of a failed trial
     checkpoints: dict[int, SavedCheckpoint] = {}  # the last one of paused and ended trials
     warnings: list[str] = []  # the latest
+    changed_state: str = ""  # the warning about the first trial that changed a value outside the objective
     retired_gpus: dict[str, list[int]] = {}  # indices, by worker
