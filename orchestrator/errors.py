@@ -306,3 +306,7 @@ class ValueMissing(RipienoError):
 
     def __str__(self) -> str:
         return f"value {self.ref} is missing: {self.reason}"
+
+
+class OrderRefused(BadInput):
+    """A search cannot be steered in this way. Nothing has changed."""

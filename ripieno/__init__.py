@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from ripieno.run_functions import load, replay, resume, run, runs, simulate
     from ripieno.run_logging import log_file, log_image, log_metrics, log_params, log_text
     from ripieno.searching import SearchResult, search
+    from ripieno.steering import steer
     from ripieno.trainers import Each, Split, Step, Task, Total, Weighted
     from ripieno.trainers.tasks.federated_client import FederatedClient, get_federated_client
 
@@ -80,6 +81,7 @@ _EXPORTS = {
     "log_metrics": "ripieno.run_logging",
     "log_params": "ripieno.run_logging",
     "log_text": "ripieno.run_logging",
+    "steer": "ripieno.steering",
     "SearchResult": "ripieno.searching",
     "search": "ripieno.searching",
     "Each": "ripieno.trainers",
@@ -128,6 +130,7 @@ __all__ = [
     "runs",
     "search",
     "simulate",
+    "steer",
 ]
 
 _SUBMODULES = (

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
         LoopError,
         NoPlace,
         NotGuarded,
+        OrderRefused,
         RipienoError,
         RunFailed,
     )
@@ -55,6 +56,7 @@ _EXPORTS = {
     "RunFailed": "ripieno.orchestrator.errors",
     "SourceMissing": "ripieno.orchestrator.models.model_reference_resolution",
     "CannotSimulate": "ripieno.orchestrator.simulation.cluster_assumptions",
+    "OrderRefused": "ripieno.orchestrator.errors",
     "SpecInvalid": "ripieno.orchestrator.spec.validation_errors",
     "NoSuchRun": "ripieno.orchestrator.storage.run_lookup",
     "DataInvalid": "ripieno.trainers.errors",
@@ -95,6 +97,7 @@ __all__ = [
     "NotGuarded",
     "NotSubmitted",
     "OptionInvalid",
+    "OrderRefused",
     "Refused",
     "ResultNonFinite",
     "RipienoError",

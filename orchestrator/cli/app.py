@@ -56,6 +56,7 @@ from ripieno.orchestrator.cli.shared_options import (
 )
 from ripieno.orchestrator.cli.simulate_command import simulate
 from ripieno.orchestrator.cli.stacks_command import stacks
+from ripieno.orchestrator.cli.steer_command import steer
 from ripieno.orchestrator.cli.submit_command import submit
 from ripieno.orchestrator.errors import BadInput, JournalHeld, NoPlace, RipienoError
 from ripieno.orchestrator.location.entry_points import PREDICT, RUN_COMMAND, RUN_SPEC, STORED_RUN, Call
@@ -440,6 +441,7 @@ app.command("list")(run_inspection_commands.list_)
 app.command()(run_inspection_commands.show)
 app.command()(logs)
 app.command()(stacks)
+app.command()(steer)
 app.command()(admin_commands.delete)
 app.command()(run_inspection_commands.ui)
 

@@ -35,6 +35,7 @@ EXAMPLES: Mapping[str, str] = {
     "simulate": "train.yaml --latency pareto:1.5 --workers 64",
     "submit": "train.yaml --detach",
     "watch": "r-7f3a2c",
+    "steer": "last --trials 100",
     "stacks": "r-7f3a2c",
     "logs": "r-7f3a2c --follow",
     "pause": "r-7f3a2c",

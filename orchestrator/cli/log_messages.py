@@ -38,6 +38,9 @@ SENTENCES = {
     "site_not_accepted": "could not accept a site's connection",
     "certificates_renewed": "loaded the new certificates in {folder}",
     "certificates_not_renewed": "could not load the new certificates, so the previous ones stay in use",
+    # steering
+    "order_accepted": "steered: {answer}",
+    "order_refused": "refused an order: {answer}",
     # code
     "code_changed": "{files} changed since the run's code was recorded, so this start uses version {version}",
     "code_copied_in_part": "{folder} has too much code, so the run keeps only {files} files and reads the others where "

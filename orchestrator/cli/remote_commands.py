@@ -13,20 +13,27 @@ from ripieno.orchestrator.storage.run_lookup import LAST, NoSuchRun, find_run_an
 
 
 def forward_if_remote(
-    command: str, runs: Sequence[str], state: Path, target: Path | None = None, **flags: bool
+    command: str,
+    runs: Sequence[str],
+    state: Path,
+    target: Path | None = None,
+    options: Sequence[str] = (),
+    **flags: bool,
 ) -> None:
     """Run a command on the controller and exit, or return if it concerns this machine's runs.
 
     Args:
         target: The file or folder that the command writes.
+        options: Its options as words, such as "--trials=100".
         flags: The command's options without a value, by name.
     """
     if not should_ask_controller(runs, state):
         return
     from ripieno.orchestrator.client.errors import NotSubmitted
 
+    switches = [f"--{name}" for name, is_set in flags.items() if is_set]
     try:
-        code = forward(command, runs, [f"--{name}" for name, is_set in flags.items() if is_set], state, target)
+        code = forward(command, runs, [*options, *switches], state, target)
     except (NotSubmitted, ControllerUnreachable) as error:
         if may_use_local_runs(error, runs, state):
             return

@@ -18,7 +18,7 @@ ANSWER_S = 90.0
 def stacks(run: RunName, state: State = RUNS) -> None:
     """Print the Python stack of each rank of a running command, or else the last saved stacks."""
     forward_if_remote("stacks", [run], state)
-    from ripieno.orchestrator.replay.run_status import read_status
+    from ripieno.orchestrator.replay.run_status import has_engine, read_status
     from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
     from ripieno.orchestrator.worker_pools.stack_reports import list_reports
 
@@ -26,7 +26,7 @@ def stacks(run: RunName, state: State = RUNS) -> None:
     if not read_status(files.path, verify_models=False).spec.get("command"):
         raise BadInput(f"{files.run} is not a run of a command, so it has no stacks; see `ripieno logs {files.run}`")
     earlier = list_reports(files)
-    if _has_engine(files):
+    if has_engine(files):
         _request_stacks(files)
     reports = list_reports(files)
     if not reports:
@@ -36,18 +36,14 @@ def stacks(run: RunName, state: State = RUNS) -> None:
     print(reports[-1].read_text(encoding="utf-8"), end="")
 
 
-def _has_engine(files: RunFolder) -> bool:
-    from ripieno.orchestrator.replay.run_status import find_engine, is_held_elsewhere
-
-    return find_engine(files) is not None or is_held_elsewhere(files)
-
-
 def _request_stacks(files: RunFolder) -> None:
     """Wait until the engine has handled the request, or has exited. Raises RipienoError after `ANSWER_S`."""
+    from ripieno.orchestrator.replay.run_status import has_engine
+
     deadline_s = time.monotonic() + ANSWER_S
     files.stacks_request.touch()
     try:
-        while files.stacks_request.exists() and _has_engine(files):
+        while files.stacks_request.exists() and has_engine(files):
             if time.monotonic() >= deadline_s:
                 raise RipienoError(
                     f"{files.run} did not answer within {ANSWER_S:g} s. It may still be waiting for nodes; see "

@@ -60,14 +60,14 @@ class Command(NamedTuple):
         fixed: Arguments that follow the runs.
         runs_code: It executes the run's code with the run's secrets, so only the owner and operators may use it.
         audited: It runs code, or hands out code or weights.
-        is_private: It inspects the run's processes, so only the owner and operators may use it.
+        private_effect: What else it does to a run that only the owner and operators may do.
     """
 
     options: Sequence[str] = ()
     fixed: Sequence[str] = ()
     runs_code: bool = False
     audited: bool = True
-    is_private: bool = False
+    private_effect: str = ""
 
 
 COMMANDS = {
@@ -78,7 +78,11 @@ COMMANDS = {
     "report": Command(fixed=("--to", OUTPUT), audited=False),
     "bundle": Command(fixed=("--to", OUTPUT)),
     "download": Command(fixed=(OUTPUT, "--link")),
-    "stacks": Command(is_private=True),
+    "stacks": Command(private_effect="inspects the processes"),
+    "steer": Command(
+        ("--finish", "--no-confirm", "--trials", "--budget-s", "--stop-trial", "--add"),
+        private_effect="changes the search",
+    ),
     "export": Command(fixed=(OUTPUT,), runs_code=True),
     "replay": Command(("--json",), runs_code=True),
     "track sync": Command(runs_code=True),
@@ -146,7 +150,7 @@ class CommandService(GuardedService):
             runs = [self._resolve_run(name, caller) for name in request.runs]
             for run in runs if command.audited else ():
                 entry = self._find_owner_entry(run)
-                if command.runs_code or command.is_private:
+                if command.runs_code or command.private_effect:
                     _require_owner(request.command, run, entry, caller)
                 environment |= make_secrets_environment(self._queue.folder, entry.run) if entry else {}
         words = [*request.command.split(), *runs, *command.fixed, *request.options]
@@ -207,7 +211,7 @@ class CommandService(GuardedService):
 
 def _require_owner(command: str, run: str, entry: Entry | None, caller: Caller) -> None:
     if caller.role < Role.OPERATE and (caller.role < Role.SUBMIT or entry is None or entry.user != caller.user):
-        effect = "executes the code" if COMMANDS[command].runs_code else "inspects the processes"
+        effect = COMMANDS[command].private_effect or "executes the code"
         raise Refused(
             f"permission denied: `{command}` {effect} of {run}. That needs the `submit` role for your own "
             f"runs and the `operate` role for other users' runs; {caller.user} has role {caller.role.name.lower()}"

@@ -15,12 +15,14 @@ from ripieno.orchestrator.core.event_and_action_types import (
     EventBatch,
     Evidence,
     Model,
+    Order,
     Ref,
     Row,
     Work,
     WorkerAvailability,
     WorkResult,
 )
+from ripieno.orchestrator.errors import OrderRefused
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.journal.records import Record
@@ -85,6 +87,10 @@ class Strategy(Protocol):
     def stop(self) -> None:
         """Finish as soon as there is a model. Called once, for `EventBatch.stop`."""
         return
+
+    def steer(self, order: Order, now_s: float) -> str:
+        """Apply one of `EventBatch.orders` and describe its effect, or raise OrderRefused and change nothing."""
+        raise OrderRefused("only a search can be steered")
 
     def add_actions(self, actions: Actions) -> None:
         """Add the cancellations and the rounds of leases. Called once per event batch, after the last `ask`."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence, Set
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, NamedTuple, NewType, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, NewType, TypeAlias
 
 from msgspec import Struct
 
@@ -304,6 +304,24 @@ class Left(NamedTuple):
 Event: TypeAlias = Result | Joined | Left
 
 
+OrderKind: TypeAlias = Literal["finish", "trials", "budget_s", "stop_trial", "add"]
+
+
+class Order(NamedTuple):
+    """An owner's change to a run in progress; see `ripieno.steer`. The value of "finish" is its `confirm`."""
+
+    id: str
+    kind: OrderKind
+    value: Any
+
+
+class Answer(NamedTuple):
+    """The effect of an order, or the reason why it was refused."""
+
+    is_accepted: bool
+    text: str
+
+
 class EventBatch(NamedTuple):
     """The events returned by one `Pool.wait`: a journal entry, and the core's only input.
 
@@ -313,6 +331,7 @@ class EventBatch(NamedTuple):
         stop: Who asked the run to end early, and why; normally "".
         drain: A node of the run is about to be removed, so state that only workers hold should be saved.
         choices: The journaled choices that were made for this batch, by kind; see `journaled_choices`.
+        orders: They take effect before the events.
     """
 
     now_s: float
@@ -321,6 +340,7 @@ class EventBatch(NamedTuple):
     stop: str = ""
     drain: bool = False
     choices: Mapping[str, Sequence[Json]] = {}
+    orders: tuple[Order, ...] = ()
 
 
 class WorkResult(NamedTuple):

@@ -17,10 +17,12 @@ from ripieno.orchestrator.core.event_and_action_types import (
     TERMS,
     WORKER,
     Actions,
+    Answer,
     Counts,
     EventBatch,
     Joined,
     Json,
+    Order,
     Ref,
     Result,
     Work,
@@ -38,6 +40,7 @@ from ripieno.orchestrator.core.worker_event_handling import (
     leave,
 )
 from ripieno.orchestrator.core.worker_slot_assignment import Attempt
+from ripieno.orchestrator.errors import OrderRefused
 
 STALLED = (
     "the run is stalled: it has not finished, but all workers are idle and the run's algorithm has no more work for "
@@ -116,6 +119,8 @@ class Core:
         if batch.stop and not state.stopped_by:
             state.stopped_by = batch.stop
             strategy.stop()
+        for order in batch.orders:
+            self.apply_order(order)
         if batch.drain:
             strategy.save_worker_state()
         if REPEAT in batch.choices:
@@ -165,6 +170,15 @@ class Core:
             ]
         self._hash_decisions(actions)
         return actions
+
+    def apply_order(self, order: Order) -> Answer:
+        """Pass an order to the strategy, and record its answer."""
+        try:
+            answer = Answer(True, self.strategy.steer(order, self.state.now_s))
+        except OrderRefused as refusal:
+            answer = Answer(False, str(refusal))
+        self.state.answers[order.id] = answer
+        return answer
 
     def add_common_inputs(self, work: Work) -> Work:
         """Return a work item as it is sent to a worker."""

@@ -10,6 +10,7 @@ from msgspec import Struct, field
 
 from ripieno.orchestrator.core.event_and_action_types import (
     Actions,
+    Answer,
     Arrivals,
     ClosedRound,
     DecisionRecord,
@@ -108,6 +109,7 @@ class State(
     waited_for: int = 0  # results counted by the latest round that met its quorum
     memory: Json = None  # the latest `Decision.memory`
     stopped_by: str = ""  # the first `EventBatch.stop`
+    answers: dict[str, Answer] = {}  # by the ID of the order
     recent_events: list[tuple[Any, ...]] = []  # recent events: (time, *words)
 
     def find_awaiting_round(self, work: Work) -> Round | None:

@@ -9,7 +9,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 
-from ripieno.orchestrator.core.event_and_action_types import Event, EventBatch, Failure, Joined, Left, Result
+from ripieno.orchestrator.core.event_and_action_types import Event, EventBatch, Failure, Joined, Left, Order, Result
 from ripieno.orchestrator.journal.records import Ended, Kept, Record, Resumed, Snapshot, Started
 
 _Number: TypeAlias = bool | int | float
@@ -42,6 +42,7 @@ class _StoredBatch(msgspec.Struct, array_like=True, gc=False):
     stop: str = ""  # written only if set
     drain: bool = False  # likewise
     choices: dict[str, list[Any]] = {}  # likewise
+    orders: tuple[Order, ...] = ()  # likewise
 
 
 _BATCH_TAG, _REPORT_TAG = 0, 3
@@ -74,7 +75,11 @@ def encode(record: Record) -> bytes:
             for event in record.events
         ]
         fields = (record.now_s, events, record.decisions)
-        rare = record[3:] if record.choices else record[3:5] if record.drain else (record.stop,) if record.stop else ()
+        rare: tuple[Any, ...] = record[3:]
+        if not any(rare):
+            rare = ()
+        while rare and not rare[-1]:
+            rare = rare[:-1]
         return _encoder.encode((_BATCH_TAG, fields + rare))
     return _encoder.encode((_RECORD_TAGS[type(record)], record))
 
@@ -92,7 +97,9 @@ def decode(data: bytes | memoryview) -> Record:
     fields = decoder.decode(body)
     if tag == _BATCH_TAG:
         events = tuple([_decode_event(*event) for event in fields.events])
-        return EventBatch(fields.now_s, events, fields.decisions, fields.stop, fields.drain, fields.choices)
+        return EventBatch(
+            fields.now_s, events, fields.decisions, fields.stop, fields.drain, fields.choices, fields.orders
+        )
     return kind._make(fields)
 
 

@@ -30,7 +30,7 @@ def override_resources(spec: Spec, overrides: Sequence[str]) -> Spec:
             f"{names[override]}: cannot change after the run has started. Only keys under `{RESOURCES}` can be changed."
         )
         if spec.search is not None and names[override].startswith("search."):
-            why += " To add trials, run the changed spec with --set search.extends=RUN."
+            why += " `ripieno steer` changes the budget. For other keys, start a run with --set search.extends=RUN."
         problems.append(Problem(f"--set {override}", (names[override],), why))
     for violation in () if problems else run_guarded(spec.given[:1], validate_spec, changed):
         keys = violation.paths[0]

@@ -120,6 +120,11 @@ def read_status_or_damage(folder: Path) -> Run:
         return Run(folder, {}, get_start_time_s(folder), "damaged", None, (str(damaged),))
 
 
+def has_engine(files: RunFolder) -> bool:
+    """Return whether an engine is running the run, on any host."""
+    return find_engine(files) is not None or is_held_elsewhere(files)
+
+
 def is_held_elsewhere(files: RunFolder) -> bool:
     """Return whether an engine on another host holds the run's journal."""
     holder = read_lock_holder(files.journal)

@@ -23,6 +23,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     EventBatch,
     Json,
     Late,
+    Order,
     Ref,
     Result,
 )
@@ -97,6 +98,7 @@ class Engine:
         snapshot_taken: Called after each snapshot with the run clock and the snapshot's duration.
         background: Runs the slow parts of a snapshot, for example `ThreadPoolExecutor.submit`. The caller joins them.
         get_stop_request: Returns the `EventBatch.stop` for the next batch.
+        take_orders: Returns its `EventBatch.orders`.
         drained: Called after the snapshot that follows an `EventBatch.drain`.
         check_batch: Called before a batch is journaled. If it raises, the batch is lost as in a kill.
     """
@@ -115,6 +117,7 @@ class Engine:
     check_batch: Callable[[EventBatch], None] = lambda batch: None
     statistics: Statistics | None = None
     client_states: ClientStateSpill | None = None
+    take_orders: Callable[[], Sequence[Order]] = tuple
     _drain: Literal["", "noticed", "saving"] = ""
     _pending: _PendingSnapshot | None = None
     _deleting: Future[None] | None = None
@@ -262,6 +265,8 @@ class Engine:
         shards: list[Ref] = []
         if not self.core.state.stopped_by and (request := self.get_stop_request()):
             batch = batch._replace(stop=request)
+        if orders := self.take_orders():
+            batch = batch._replace(orders=tuple(orders))
         if refs := find_irreplaceable_refs(self.core, batch):
             self.values.keep(refs)
         elif refs := [*self._find_unreproducible(batch), *find_exported_refs(self.core, batch)]:
@@ -293,7 +298,9 @@ class Engine:
 
         def append() -> None:
             choices = {**batch.choices, **self.core.choices.made}
-            self.journal.append(EventBatch(batch.now_s, batch.events, decisions, batch.stop, batch.drain, choices))
+            self.journal.append(
+                EventBatch(batch.now_s, batch.events, decisions, batch.stop, batch.drain, choices, batch.orders)
+            )
 
         try:
             actions = self.core.handle(batch)

@@ -41,6 +41,7 @@ from ripieno.orchestrator.running.final_artifacts import (
 )
 from ripieno.orchestrator.running.final_status_reporting import RunEnd, report_outcome
 from ripieno.orchestrator.running.memory_monitor import MemoryMonitor
+from ripieno.orchestrator.running.order_inbox import OrderInbox
 from ripieno.orchestrator.running.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.running.restore_from_journal import (
     log_device_change,
@@ -327,6 +328,8 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
         with ending.tolerate_failure("the time saved by backup workers"):
             summary.time_saved = estimate_time_saved(run.spec, summary.full_quorum)
     write_timing_results(run, ending, summary)
+    if core is not None:
+        ending.missing += [("steered", answer.text) for answer in core.state.answers.values() if answer.is_accepted]
     callbacks.report_end(ending, summary, "" if core is None else core.state.stopped_by)
     return report_outcome(run, ending, summary, tracker, memory.peak_bytes)
 
@@ -403,7 +406,10 @@ def _drive_core(
     federate = run.spec.federate  # client state leaves memory with snapshots, whose cost then grows with the interval
     spills = federate and federate.keeps_client_values and federate.part <= RARELY_SAMPLED
     interval = SnapshotInterval(run.spec.times.snapshot_s or (SPILL_INTERVAL_S if spills else None))
+    inbox = OrderInbox(run, core)
+    watching = [inbox, *watching]
     with (
+        inbox.watch(pool.interrupt),
         attach_advisor(run, core.strategy, pool, stop, is_resumed=bool(resumed_on)) as is_stopped_for_advisor,
         ThreadPoolExecutor(1, thread_name_prefix="snapshot") as writer,
     ):
@@ -419,6 +425,7 @@ def _drive_core(
             core, pool, run.journal, run.values, run.snapshots, interval.is_due, watching, on_snapshot, background
         )
         engine.statistics = statistics
+        engine.take_orders = inbox.take
         if federate and federate.own_training:
             engine.client_states = ClientStateSpill(run.values)
         engine.get_stop_request, callbacks.wake_engine = lambda: callbacks.stop_request, pool.interrupt

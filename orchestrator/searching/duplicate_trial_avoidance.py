@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from itertools import islice
 from typing import Protocol, TypeAlias
 
@@ -48,22 +48,33 @@ class Proposals:
         self._first = list(drop_duplicates([*scope.queued, *best]))
         self._tried = set(map(_key, scope.tried)).difference(map(_key, self._first))
         self._keys, self._started = set(self._tried), 0
-        self.trials = self._count_trials()
+        self._added: Mapping[int, Config] = {}
+        self.trials = self._count_trials(scope.trials)
+
+    def replan(self, sampled: int, added: Mapping[int, Config]) -> int:
+        """Change the trials to come; see `searcher_adapter.Replan`."""
+        self._added = added
+        self.trials = self._count_trials(sampled) + len(added)
+        return self.trials - len(added)
 
     def next(self, started: Configs, list_history: Callable[[], Sequence[TrialRecord]] = tuple) -> int | None:
         """Start a trial and return its number; None once all trials have started."""
         trial = len(started)
         if trial == self.trials:
             return None
-        if self._started != trial:  # the searcher's state was replaced
-            self._keys = self._tried.union(map(_key, started))
+        if trial in self._added:
+            started.append(recall_config(trial, lambda: dict(self._added[trial])))
+            return trial
+        if self._started != trial:  # the searcher's state was replaced, or a trial was added
+            self._keys = self._tried.union(_key(config) for n, config in enumerate(started) if n not in self._added)
         started.append(recall_config(trial, lambda: dict(self._sample_new(started, list_history()))))
         self._keys.add(_key(started[-1]))
         self._started = trial + 1
         return trial
 
     def _sample_new(self, started: Configs, history: Sequence[TrialRecord]) -> Config:
-        scope, trial = self._scope, len(started)
+        scope = self._scope
+        trial = len(started) - sum(number < len(started) for number in self._added)
         if trial < len(self._first):
             return self._first[trial]
         config: Config = started[-1] if started else {}
@@ -79,12 +90,12 @@ class Proposals:
         assert config, "no sampled configuration satisfies the constraints"
         return config
 
-    def _count_trials(self) -> int:
+    def _count_trials(self, most: int) -> int:
         """Return the number of trials that can have distinct, new configurations."""
-        scope, space = self._scope, self._scope.space
+        space = self._scope.space
         if space.size <= MAX_ENUMERATED and (space.constraints or self._tried):
-            return sum(1 for _ in islice(self._enumerate(self._tried), scope.trials))
-        return int(min(scope.trials, max(0, space.size - len(self._tried))))
+            return sum(1 for _ in islice(self._enumerate(self._tried), most))
+        return int(min(most, max(0, space.size - len(self._tried))))
 
     def _enumerate(self, excluded: Set[bytes]) -> Iterator[Config]:
         space = self._scope.space

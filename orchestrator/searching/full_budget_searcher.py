@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
 
 from ripieno.orchestrator.searching.duplicate_trial_avoidance import Configs, Proposals, Sampler
 from ripieno.orchestrator.searching.samplers import ModelBasedSampler
+from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Segment, TrialRecord
 from ripieno.orchestrator.searching.trial_score import WORST
 
@@ -66,6 +67,18 @@ class FullBudgetSearcher:
             trial: Trial number.
         """
         self.told(trial, WORST)
+
+    def replan(self, sampled: int, added: Mapping[int, Config]) -> int:
+        """Change the trials to come, for `ripieno.steer`. It is not called for a plug-in.
+
+        Args:
+            sampled: The number of trials that the searcher chooses itself, including those so far.
+            added: Further configurations, by trial number.
+
+        Returns:
+            `sampled`, or less if there are too few configurations.
+        """
+        return self._proposals.replan(sampled, added)
 
     @property
     def epochs(self) -> float:

@@ -2,11 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, TypeAlias
 
 from ripieno.orchestrator.core.journaled_choices import CONFIG, recall
+from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Searcher, Segment
+
+Replan: TypeAlias = Callable[[int, Mapping[int, Config]], int]
+"""Takes the number of trials that a searcher chooses itself, and further configurations by their position among the
+run's own trials. Returns that number, or less if there are too few configurations. It changes no `state`."""
+
+
+def find_replan(searcher: Searcher) -> Replan | None:
+    """Return the way to change the trials of an adapted searcher, if it has one."""
+    return getattr(searcher, "replan", None)
 
 
 def adapt_searcher(searcher: Searcher, first: int) -> Searcher:
@@ -18,6 +28,7 @@ def adapt_searcher(searcher: Searcher, first: int) -> Searcher:
 class _Adapter:
     def __init__(self, searcher: Searcher, first: int, is_built_in: bool) -> None:
         self._searcher, self._first, self._is_built_in = searcher, first, is_built_in
+        self.replan = find_replan(searcher) if is_built_in else None  # a plug-in may rely on `Scope.trials`
 
     @property
     def state(self) -> Any:

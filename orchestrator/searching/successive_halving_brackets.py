@@ -6,7 +6,7 @@ The rungs are the budgets r, r·η, r·η², … up to the full budget.
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from math import sqrt
 from typing import Annotated, TypeAlias
@@ -14,6 +14,7 @@ from typing import Annotated, TypeAlias
 from msgspec import Meta, Struct
 
 from ripieno.orchestrator.searching.duplicate_trial_avoidance import Configs, Proposals, Sampler, sample_uniform
+from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Segment, TrialRecord
 from ripieno.orchestrator.searching.trial_score import WORST
 
@@ -116,6 +117,9 @@ class Brackets:
 
     def failed(self, trial: int) -> None:
         self.told(trial, WORST)
+
+    def replan(self, sampled: int, added: Mapping[int, Config]) -> int:
+        return self._proposals.replan(sampled, added)
 
     @property
     def epochs(self) -> float:

@@ -154,6 +154,11 @@ class RunFolder:
         return self.path / "stacks.request"
 
     @property
+    def orders(self) -> Path:
+        """The orders that steer a search, and their answers; see `order_files`."""
+        return self.path / "orders"
+
+    @property
     def outcome(self) -> Path:
         return self.path / "outcome.json"
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import count, islice
+from itertools import chain, count, islice
 from math import gcd
 from random import Random
 from typing import Annotated
@@ -40,9 +40,14 @@ class Grid(FullBudgetSearcher):
         ] = 3,
     ) -> None:
         points = drop_duplicates(_iterate_grid(scope, values), (*scope.tried, *scope.queued))
-        self._configs = [*drop_duplicates(scope.queued), *islice(points, scope.trials)][: scope.trials]
+        self._remaining = chain(drop_duplicates(scope.queued), points)
+        self._configs = list(islice(self._remaining, scope.trials))
         scope = replace(scope, trials=len(self._configs), tried=(), queued=())
         super().__init__(scope, self._get_grid_point, model_based=False)
+
+    def replan(self, sampled: int, added: Mapping[int, Config]) -> int:
+        self._configs += islice(self._remaining, max(0, sampled - len(self._configs)))
+        return super().replan(min(sampled, len(self._configs)), added)
 
     def _get_grid_point(self, scope: Scope, trial: int, attempt: int, history: Sequence[TrialRecord]) -> Config:
         """Return the trial's grid point; a `Sampler` without duplicates."""

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Annotated
 
 from msgspec import Meta, Struct
 
 from ripieno.orchestrator.searching.duplicate_trial_avoidance import Configs, Proposals
 from ripieno.orchestrator.searching.samplers import SAMPLERS, Propose, Startup
+from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Segment, TrialRecord
 from ripieno.orchestrator.searching.successive_halving_brackets import BUDGET_TOLERANCE
 from ripieno.orchestrator.searching.trial_score import WORST
@@ -101,6 +102,9 @@ class Median:
 
     def failed(self, trial: int) -> None:
         self.told(trial, WORST)
+
+    def replan(self, sampled: int, added: Mapping[int, Config]) -> int:
+        return self._proposals.replan(sampled, added)
 
     @property
     def epochs(self) -> float:

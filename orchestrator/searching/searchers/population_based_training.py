@@ -145,6 +145,13 @@ class Pbt:
         """Let a member that has ended by itself neither train nor donate again."""
         self.state.members[trial].epochs = self._scope.epochs
 
+    def drop(self, trial: int) -> None:
+        """End a member's segment, and remove it from the population and its ranking."""
+        member = self.state.members[trial]
+        member.running = False
+        member.score = None
+        self.retire(trial)
+
     @property
     def epochs(self) -> float:
         return self._scope.trials * self._scope.epochs

@@ -8,7 +8,6 @@ from base64 import b64decode, b64encode
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
-from random import Random
 from typing import Any
 
 import msgspec
@@ -16,6 +15,7 @@ import msgspec
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.models.trial_table_rows import format_config_value
 from ripieno.orchestrator.searching.duplicate_trial_avoidance import Proposals, drop_duplicates, sample_uniform
+from ripieno.orchestrator.searching.given_configurations import complete_config
 from ripieno.orchestrator.searching.samplers import truncate_history
 from ripieno.orchestrator.searching.search_space import Choice, Config, Parameter, Space
 from ripieno.orchestrator.searching.searcher_interface import Scope, TrialRecord
@@ -32,7 +32,6 @@ from ripieno.orchestrator.verbs.search.constraint_validation import add_constrai
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial
 
 CONFIG = "config."
-COMPLETIONS = 1000  # attempts to complete a queued configuration within the constraints
 NEWEST = 275  # trials to keep beside the best; no sampler uses more
 
 
@@ -82,16 +81,6 @@ def count_trials(search: Search, scope: Scope) -> int:
     if search.method.name == "grid":
         return round(Grid(scope, search.method.options.values).epochs / scope.epochs)
     return Proposals(scope, sample_uniform).trials
-
-
-def complete_config(space: Space, given: Config, seed: str) -> Config:
-    """Return a configuration with the given values, if one can be found, and otherwise an empty one."""
-    random = Random(seed)
-    for _ in range(COMPLETIONS):
-        config = space.complete(given, random)
-        if all(name in config and config[name] == value for name, value in given.items()) and space.allows(config):
-            return config
-    return {}
 
 
 def list_extended_trials(search: Search) -> Sequence[Trial]:

@@ -47,6 +47,7 @@ from ripieno.orchestrator.verbs.search.strategy.objective_function_search import
 )
 from ripieno.orchestrator.verbs.search.strategy.objective_search_state import ObjectiveSearchSettings
 from ripieno.orchestrator.verbs.search.strategy.optuna_objective_study import OptunaStudy, SequenceSettings
+from ripieno.orchestrator.verbs.search.strategy.search_steering import PLANNED_TRIALS
 from ripieno.orchestrator.verbs.search.trial_settings_and_results import get_search_section
 from ripieno.orchestrator.verbs.search.verb_definition import (
     build_limits,
@@ -137,7 +138,10 @@ def _read_pickle(spec: Spec) -> Mapping[str, bytes]:
 def _get_goal(spec: Spec) -> Goal:
     search = get_search_section(spec)
     shown, trials = ("stopped_early", "failed", f"best_{search.metric}"), count_trials(search, build_scope(spec))
-    return limit_goal(spec, Goal("trials", trials, "trials", "finishing the last trials", shown, rounds=False))
+    return limit_goal(
+        spec,
+        Goal("trials", trials, "trials", "finishing the last trials", shown, rounds=False, total_metric=PLANNED_TRIALS),
+    )
 
 
 def _describe(spec: Spec) -> Pairs:

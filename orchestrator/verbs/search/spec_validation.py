@@ -9,6 +9,7 @@ from ripieno import behaviors
 from ripieno.orchestrator.quorum import Need
 from ripieno.orchestrator.searching.architecture_parameters import MODEL
 from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
+from ripieno.orchestrator.searching.given_configurations import complete_config
 from ripieno.orchestrator.searching.search_space import Choice, Float, Int, Option, Parameter, Space
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.space_discretization import Category, discretize
@@ -22,7 +23,6 @@ from ripieno.orchestrator.spec.validation.distributed_backend_rules import valid
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
 from ripieno.orchestrator.text_formatting import did_you_mean
 from ripieno.orchestrator.verbs.search.constraint_validation import apply_constraints, validate_constraints
-from ripieno.orchestrator.verbs.search.earlier_search import complete_config
 from ripieno.orchestrator.verbs.search.federated.spec_validation import validate_federated_search
 
 AUTOHAS: Keys = ("search", "method", "autohas")

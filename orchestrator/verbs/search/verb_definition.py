@@ -47,6 +47,7 @@ from ripieno.orchestrator.verbs.search.preflight_checks import check_search, get
 from ripieno.orchestrator.verbs.search.spec_validation import uses_supernet, validate_search
 from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
 from ripieno.orchestrator.verbs.search.strategy.search_limits import BUDGET_USED, warn_of_failed_majority
+from ripieno.orchestrator.verbs.search.strategy.search_steering import PLANNED_EPOCHS
 from ripieno.orchestrator.verbs.search.supernet_search_definition import (
     SUPERNET,
     check_supernet_budget,
@@ -83,6 +84,8 @@ def build_limits(spec: Spec) -> dict[str, Any]:
         "may_fail": inf if search.max_failed_trials is None else search.max_failed_trials,
         "needs_majority": search.fail_early or needs_majority_by_default,
         "earlier": list_extended_trials(search),
+        "method": search.method.name,
+        "scope": build_scope(spec),
     }
 
 
@@ -97,7 +100,9 @@ def limit_goal(spec: Spec, goal: Goal) -> Goal:
     if not _is_open_ended(spec):
         return goal
     shown = tuple(dict.fromkeys(("trials", *goal.extra_metrics)))
-    return goal._replace(metric=BUDGET_USED, total=100.0, unit="percent of the budget", extra_metrics=shown)
+    return goal._replace(
+        metric=BUDGET_USED, total=100.0, unit="percent of the budget", extra_metrics=shown, total_metric=""
+    )
 
 
 def describe_trial_count(spec: Spec, length: str) -> str:
@@ -147,7 +152,15 @@ def _get_goal(spec: Spec) -> Goal:
     shown = ("trials", "confirmation_runs", "stopped_early", f"best_{search.metric}")
     return limit_goal(
         spec,
-        Goal("epochs", epochs, f"{get_unit(spec)} of all trials", "finishing the last trials", shown, rounds=False),
+        Goal(
+            "epochs",
+            epochs,
+            f"{get_unit(spec)} of all trials",
+            "finishing the last trials",
+            shown,
+            rounds=False,
+            total_metric=PLANNED_EPOCHS,
+        ),
     )
 
 

@@ -143,6 +143,7 @@ class AdvisedTrials(ObjectiveTrials):
     @state.setter
     def state(self, state: Any) -> None:
         self._state, self.searcher.state = state
+        self._restore_steering()
 
     @property
     def _advised(self) -> AdvisorState:

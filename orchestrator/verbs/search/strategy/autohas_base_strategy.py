@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from math import exp, isfinite
 
 from ripieno.orchestrator.core.engine_interfaces import Strategy
-from ripieno.orchestrator.core.event_and_action_types import Model
+from ripieno.orchestrator.core.event_and_action_types import Model, Order
+from ripieno.orchestrator.errors import OrderRefused
 from ripieno.orchestrator.searching.model_cost_limits import ModelCosts
 from ripieno.orchestrator.verbs.search.strategy.best_configuration_selection import FinalSelection
 from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrialPlan
@@ -29,6 +30,14 @@ class PolicySearch(Strategy):
     """A strategy that trains a policy, and then retrains its favorites."""
 
     can_stop = True
+
+    def steer(self, order: Order, now_s: float) -> str:
+        if order.kind != "finish":
+            raise OrderRefused("the method autohas trains one policy on a fixed plan, so it can only be finished early")
+        if not order.value:
+            raise OrderRefused("the method autohas produces its model by the confirmation, so it cannot skip that")
+        self.stop()
+        return "the search ends the training of its policy, and finishes after it has retrained the best candidates"
 
     @property
     @abstractmethod

@@ -10,10 +10,10 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
     AGGREGATOR,
     NONE,
+    Actions,
     Counts,
     Failure,
     Json,
@@ -25,7 +25,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkerAvailability,
     WorkResult,
 )
-from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.errors import OrderRefused, RunFailed
 from ripieno.orchestrator.searching.searcher_interface import Searcher
 from ripieno.orchestrator.searching.trial_score import WORST, Scores, to_score
 from ripieno.orchestrator.strategies.model_evaluation import FinalEvaluation, read_split_sizes
@@ -42,7 +42,14 @@ from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training impo
     has_stepped,
 )
 from ripieno.orchestrator.verbs.search.strategy.search_limits import SearchLimits
-from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, TrialTable, find_front
+from ripieno.orchestrator.verbs.search.strategy.search_steering import (
+    ORDER_TO_FINISH,
+    PLANNED_EPOCHS,
+    STOPPED_BY_ORDER,
+    SteeredSearch,
+    Steering,
+)
+from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial, TrialTable, find_front
 
 
 class Phase(StrEnum):
@@ -114,22 +121,38 @@ class State(Struct, rename={"requested": "asked", "best_found_at": "better", "me
     traceback: str = ""  # latest traceback from the task's code
     stopping: bool = False  # the run was asked to end early
     stepped: bool = False  # some trial has taken a step
+    steering: Steering = msgspec.field(default_factory=Steering)
 
 
-class TrialSearch(Strategy):
+class TrialSearch(SteeredSearch):
     """The `search` strategy for any searcher. It is asynchronous: results are processed as they arrive.
 
     Results that arrive together give one row, with the latest trial's metrics and the samples of all.
     """
 
-    can_stop = True
+    settings: SearchSettings
 
     def __init__(self, settings: SearchSettings, searcher: Searcher) -> None:
         self.settings, self.searcher = settings, searcher
         front = find_front(settings.earlier, settings.plan.objectives)
         self._state = State(table=TrialTable(dict(enumerate(settings.earlier)), front=front))
+        self._rows: list[Row] = []  # of this event batch, from outside `tell`
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
+        if not self.steering.is_steered:
+            return self._request_work(idle)
+        self._follow_orders()
+        if items := self._request_work(idle):
+            return items
+        phase = self._state.phase
+        self._follow_orders()  # the searcher may have had only stopped trials left
+        return () if self._state.phase is phase else self._request_work(idle)
+
+    def add_actions(self, actions: Actions) -> None:
+        actions.rows += self._rows
+        self._rows.clear()
+
+    def _request_work(self, idle: WorkerAvailability) -> Sequence[Work]:
         state, items = self._state, list[Work]()
         if state.phase is Phase.INIT and not state.requested:
             state.requested = True
@@ -249,6 +272,54 @@ class TrialSearch(Strategy):
     @state.setter
     def state(self, state: tuple[State, Any]) -> None:
         self._state, self.searcher.state = state
+        self._restore_steering()
+
+    # -- orders -------------------------------------------------------------------------------------------------------
+
+    @property
+    def steering(self) -> Steering:
+        return self._state.steering
+
+    @property
+    def _trials(self) -> Mapping[int, Trial]:
+        return self.table.trials
+
+    @property
+    def _is_searching(self) -> bool:
+        is_ending = self._state.ended_by or self.steering.is_finishing
+        return self._state.phase in (Phase.INIT, Phase.SEARCH) and not is_ending
+
+    def _measure_time_s(self, now_s: float) -> float:
+        return 0.0 if self._state.phase is Phase.INIT else now_s - self._state.began_s
+
+    def _has_result(self) -> bool:
+        chains = (*self._state.chains.ready, *self._state.chains.in_flight.values())
+        return bool(self.table.best(1)) or any(self.table.trials[chain.key].points for chain in chains)
+
+    def _finish(self, *, confirms: bool) -> str:
+        if self.settings.earlier and not confirms:
+            raise OrderRefused("the confirmation cannot be skipped, because only it lets a trial of search.extends win")
+        return super()._finish(confirms=confirms)
+
+    def _can_stop_trial(self, number: int) -> bool:
+        return self.table.trials[number].status in (Status.RUNNING, Status.WAITING)
+
+    def _follow_orders(self) -> None:
+        """End the trials that an order has stopped and no worker is training, and then the phase if it is over."""
+        state = self._state
+        for chain in [chain for chain in state.chains.ready if chain.key in self.steering.stopped]:
+            state.chains.ready.remove(chain)
+            self._interrupt(chain)
+            self._withdraw(chain.key)
+        for number in self.steering.stopped:
+            if (trial := self.table.trials[number]).status in (Status.WAITING, Status.STOPPED):
+                trial.status = Status.STOPPED
+                trial.cause = STOPPED_BY_ORDER
+        self._rows += self._advance_phase()
+
+    def _interrupt(self, chain: TrainingSegment) -> None:
+        points = self.table.trials[chain.key].points
+        self.table.record_end(chain, Status.STOPPED, self.settings.plan.score(points[-1][1] if points else None))
 
     # -- requests -----------------------------------------------------------------------------------------------------
 
@@ -257,10 +328,13 @@ class TrialSearch(Strategy):
         state, plan = self._state, self.settings.plan
         if state.phase is Phase.CONFIRM:
             return state.confirmation.ask(state.next_id, replace(plan, folds=0, objectives={}) if plan.folds else plan)
-        if not state.chains.ready:
+        while not state.chains.ready:
             segment = None if state.ended_by else self.searcher.next()
             if segment is None:
                 return None
+            if segment.trial in self.steering.stopped:
+                self._withdraw(segment.trial)
+                continue
             chain = state.table.begin(segment, state.now_s)
             chain.weights = chain.weights or state.start
             state.chains.begin(chain)
@@ -294,6 +368,9 @@ class TrialSearch(Strategy):
         state, plan = self._state, self.settings.plan
         metrics = {"trials": float(state.table.num_evaluated), "epochs": state.epochs}
         metrics |= self.settings.measure_use(*self._spent)
+        if self.steering.trials is not None:
+            confirming = self.settings.top * self.settings.seeds * self.settings.epochs
+            metrics[PLANNED_EPOCHS] = self.searcher.epochs + confirming
         if state.confirmation.runs:
             metrics["confirmation_runs"] = float(state.confirmation.num_finished)
         if self.settings.stops:
@@ -373,12 +450,17 @@ class TrialSearch(Strategy):
             state.table.close()
             state.table.keep((), max(settings.keep, settings.top), settings.top)
             self._require_usable_trial()
-            finalists, first = self._list_finalists(), len(settings.earlier) + settings.trials
+            finalists, first = self._list_finalists(), len(settings.earlier) + (self.steering.trials or settings.trials)
             state.candidates = list(finalists)
             state.confirmation = Confirmation.create(
                 list(finalists.values()), settings.seeds, settings.epochs, first, state.start
             )
             state.phase = Phase.CONFIRM
+        if state.phase is Phase.CONFIRM and self.steering.skips_confirmation:
+            state.confirmation.chains.ready.clear()
+            if not state.confirmation.chains.in_flight:
+                state.confirmation = Confirmation()
+                state.candidates = []
         if state.phase is Phase.CONFIRM and state.confirmation.complete:
             return self._choose()
         return ()
@@ -388,13 +470,14 @@ class TrialSearch(Strategy):
         state, settings, table = self._state, self.settings, self.table
         if spent := settings.find_spent_budget(*self._spent):
             state.ended_by = state.ended_by or spent
+        elif self.steering.is_finishing:
+            state.ended_by = state.ended_by or ORDER_TO_FINISH
         elif state.stopping and (table.best(1) or state.stepped):
             state.ended_by = state.ended_by or "a request to stop"
         elif settings.patience and table.num_evaluated - state.best_found_at >= settings.patience:
             state.ended_by = state.ended_by or f"{settings.patience} trials without improvement"
         for chain in state.chains.ready if state.ended_by else ():
-            points = table.trials[chain.key].points
-            table.record_end(chain, Status.STOPPED, self.settings.plan.score(points[-1][1] if points else None))
+            self._interrupt(chain)
         if state.ended_by:
             state.chains.ready.clear()
 

@@ -9,10 +9,10 @@ from typing import Any
 import msgspec
 
 from ripieno import behaviors
-from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
     CHECKPOINT,
     NO_TIMEOUT_S,
+    Actions,
     Cause,
     Failure,
     Json,
@@ -37,7 +37,8 @@ from ripieno.orchestrator.core.objective_function_trial_requests import (
     TrialDetails,
     thin_points,
 )
-from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.errors import OrderRefused, RunFailed
+from ripieno.orchestrator.searching.given_configurations import check_added_values, list_drawn_parameters
 from ripieno.orchestrator.searching.pruners import Comparisons, Pruner
 from ripieno.orchestrator.searching.searcher_interface import Searcher, Segment
 from ripieno.orchestrator.searching.searchers import Pbt
@@ -45,6 +46,7 @@ from ripieno.orchestrator.searching.successive_halving_brackets import BUDGET_TO
 from ripieno.orchestrator.searching.trial_score import WORST, add_to_front, to_score
 from ripieno.orchestrator.verbs.search.strategy.changed_state_warning import describe_changed_state
 from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import MIN_TIMEOUT_S, PATIENCE
+from ripieno.orchestrator.verbs.search.strategy.objective_confirmation import choose_finalists, score_finalists
 from ripieno.orchestrator.verbs.search.strategy.objective_search_state import (
     ActiveTrial,
     ObjectiveSearchSettings,
@@ -52,6 +54,13 @@ from ripieno.orchestrator.verbs.search.strategy.objective_search_state import (
     State,
 )
 from ripieno.orchestrator.verbs.search.strategy.optuna_objective_study import OptunaStudy
+from ripieno.orchestrator.verbs.search.strategy.search_steering import (
+    ORDER_TO_FINISH,
+    PLANNED_TRIALS,
+    STOPPED_BY_ORDER,
+    SteeredSearch,
+    Steering,
+)
 from ripieno.orchestrator.verbs.search.strategy.trial_ranking import get_rank_key, rank_trials
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial, count_causes, find_front
 
@@ -63,7 +72,7 @@ MAX_LOSSES = 3  # workers that a trial may lose before it fails
 MAX_UNUSABLE_TRIALS = 10  # trials that cannot start or lack the metric, before any has a value, fail the search
 
 
-class ObjectiveTrials(Strategy):
+class ObjectiveTrials(SteeredSearch):
     """Runs a searcher's trials, and stops those that the pruner rejects.
 
     A trial that loses its worker starts again, from its checkpoint if it has one. So does one that the searcher
@@ -71,7 +80,8 @@ class ObjectiveTrials(Strategy):
     Cost: O(1) per work item, plus O(workers) per event batch.
     """
 
-    can_stop = True
+    settings: ObjectiveSearchSettings
+    _owes_row = False  # an order has ended a trial or the search outside `tell`, in this event batch
     _lacks_trials = False  # the searcher's last answer was None; no decision depends on this
 
     def __init__(self, settings: ObjectiveSearchSettings, searcher: Searcher, pruner: Pruner | None = None) -> None:
@@ -84,6 +94,8 @@ class ObjectiveTrials(Strategy):
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state = self._state
+        if state.steering.is_steered:
+            self._follow_orders()
         items = [self._make_work(RUN_TRIAL, number, state.active[number].worker) for number in state.continuing]
         state.continuing.clear()
         workers = list(idle.free)
@@ -95,7 +107,14 @@ class ObjectiveTrials(Strategy):
         state.to_stop.clear()
         if not state.active:  # trials may have ended without any work
             self._check_limits()
+            if state.queued:  # the confirmation has begun
+                items += self.ask(idle)
         return items
+
+    def add_actions(self, actions: Actions) -> None:
+        if self._owes_row or (self.steering.is_steered and self.finished):
+            actions.rows.append(self._build_row({}))
+        self._owes_row = False
 
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
         state, ended = self._state, self._state.ended
@@ -112,11 +131,15 @@ class ObjectiveTrials(Strategy):
                 if self.settings.resources is not None:
                     self._release(number)
         self._check_limits()
-        if state.ended == ended:
-            return ()
+        return () if state.ended == ended else [self._build_row(latest)]
+
+    def _build_row(self, latest: Mapping[str, float]) -> Row:
+        state = self._state
         progress = {"trials": float(state.ended), "stopped_early": float(state.stopped), "failed": float(state.failed)}
         progress |= self.settings.measure_use(*self._spent)
-        return [Row(state.ended, {**progress, **latest, **self._get_best_metric()}, frequent=not self.finished)]
+        if (planned := self.steering.trials) is not None:
+            progress[PLANNED_TRIALS] = float(planned + self.settings.top * len(self.settings.seeds))
+        return Row(state.ended, {**progress, **latest, **self._get_best_metric()}, frequent=not self.finished)
 
     def stop(self) -> None:
         """Start no more trials."""
@@ -187,12 +210,20 @@ class ObjectiveTrials(Strategy):
         self._state, self.searcher.state, comparisons = state
         if self._pruner:
             self._pruner.state = comparisons
+        self._restore_steering()
 
     def list_best(self, count: int, among: Iterable[int] | None = None) -> list[int]:
         """Return the numbers of the best trials that have ended, best first. Cost: O(trials)."""
         trials = self._state.trials if among is None else {number: self._state.trials[number] for number in among}
         finished_first = self._is_optuna or not behaviors.ranks_stopped_trials_with_finished(self.settings.behavior)
-        return rank_trials(trials, count, self.settings.mode, finished_first=finished_first)
+        ranking = rank_trials(trials, count, self.settings.mode, finished_first=finished_first)
+        confirmed = [number for number in self.confirmed_scores if number in trials]
+        return list(dict.fromkeys([*confirmed, *ranking]))[:count]
+
+    @property
+    def confirmed_scores(self) -> Mapping[int, float]:
+        """The finalists' mean scores, best first, once the confirmation is complete."""
+        return {} if self.steering.skips_confirmation else score_finalists(self._state.trials, self._state.finalists)
 
     def is_paused(self, number: int) -> bool:
         """Return True if a trial that has ended may continue with another configuration."""
@@ -208,9 +239,74 @@ class ObjectiveTrials(Strategy):
     def _get_best_metric(self) -> dict[str, float]:
         state = self._state
         best = state.trials.get(next(iter(self.list_best(1)), -1) if state.ended_by or self.finished else state.best)
-        return (
-            {} if best is None or best.score == WORST else {f"best_{self.settings.metric}": self.to_value(best.score)}
-        )
+        if best is None or best.score == WORST:
+            return {}
+        metrics = {f"best_{self.settings.metric}": self.to_value(best.score)}
+        if means := self.confirmed_scores:
+            metrics[f"chosen_{self.settings.metric}"] = self.to_value(max(means.values()))
+        return metrics
+
+    # -- orders -------------------------------------------------------------------------------------------------------
+
+    @property
+    def steering(self) -> Steering:
+        return self._state.steering
+
+    @property
+    def _trials(self) -> Mapping[int, Trial]:
+        return self._state.trials
+
+    @property
+    def _is_searching(self) -> bool:
+        return not (self._state.ended_by or self.steering.is_finishing or self.searcher.finished)
+
+    def _measure_time_s(self, now_s: float) -> float:
+        first = self._state.trials.get(len(self.settings.earlier))
+        return now_s - first.began_s if first else 0.0
+
+    def _has_result(self) -> bool:
+        return self._state.best >= 0 or any(self._has_all_values(self._trials[n]) for n in self._state.active)
+
+    def _has_all_values(self, trial: Trial) -> bool:
+        return trial.score > WORST and self.settings.objectives.keys() <= {SECONDS, *trial.others}
+
+    def _can_stop_trial(self, number: int) -> bool:
+        if self.settings.resources is None and self.settings.per_worker > 1:
+            raise OrderRefused("with search.prefetch, a trial cannot be stopped. Finish the search instead")
+        status = self._trials[number].status
+        return status is Status.RUNNING or (status is Status.STOPPED and self.is_paused(number))
+
+    def _complete_config(self, given: dict[str, Json], position: int) -> dict[str, Json]:
+        if not self._is_optuna:
+            return super()._complete_config(given, position)
+        check_added_values(given, list_drawn_parameters(trial.distributions for trial in self._trials.values()))
+        return given
+
+    def _is_ordered_to_stop(self, number: int) -> bool:
+        steering = self.steering
+        is_over = steering.is_finishing if self._trials[number].repeats is None else steering.skips_confirmation
+        return is_over or number in steering.stopped
+
+    def _follow_orders(self) -> None:
+        """End the trials that an order has stopped and that wait for a worker. The others end at their next result."""
+        state = self._state
+        if self.steering.is_finishing and not self.searcher.finished:
+            state.ended_by = state.ended_by or ORDER_TO_FINISH
+        for number in list(filter(self._is_ordered_to_stop, state.queued)):
+            state.queued.remove(number)
+            self._end_by_order(number, state.active.pop(number))
+            self._owes_row = True
+
+    def _end_by_order(self, number: int, active: ActiveTrial) -> None:
+        trial = self._trials[number]
+        is_single = number in self.steering.stopped
+        trial.cause = STOPPED_BY_ORDER if is_single else f"the search was ended by {ORDER_TO_FINISH}"
+        if not self._has_all_values(trial):
+            trial.score = WORST
+        value = self.to_value(trial.score) if trial.score > WORST else None
+        self._end_trial(number, active, Status.STOPPED, None, value)
+        if value is None:
+            self._discard(number, Status.STOPPED, trial.cause)
 
     # -- requests -----------------------------------------------------------------------------------------------------
 
@@ -229,6 +325,8 @@ class ObjectiveTrials(Strategy):
                 return False
             self._lacks_trials = False
             self._queue_segment(segment)
+            if segment.trial in self.steering.stopped:  # an advisor has continued it
+                self._follow_orders()
         active = state.active[state.queued[0]]
         if resources is not None and active.allocation is not None:
             others = [allocation for other in placed if (allocation := state.active[other].allocation)]
@@ -242,6 +340,10 @@ class ObjectiveTrials(Strategy):
 
     def _queue_segment(self, segment: Segment) -> None:
         state, number, source = self._state, segment.trial, segment.source
+        if number in self.steering.stopped:
+            state.trials[number].cause = state.trials[number].cause or STOPPED_BY_ORDER
+            self._withdraw(number)
+            return
         checkpoint = state.checkpoints.get(source.trial) if source else None
         if source and not checkpoint and (source.trial != number or self.settings.needs_checkpoints):
             raise RunFailed(
@@ -299,6 +401,8 @@ class ObjectiveTrials(Strategy):
                 params["prune"] = True
             if start:
                 params["config"] = state.trials[number].config
+                if (seed := state.trials[number].seed) is not None:
+                    params["seed"] = seed
                 if saved := active.checkpoint:
                     inputs[CHECKPOINT] = saved.ref
                     params["resume"] = [saved.step, saved.metrics, settings.needs_checkpoints]
@@ -347,15 +451,21 @@ class ObjectiveTrials(Strategy):
         if failure is not None or result.metrics[ENDED]:
             self._release(number)
             self._end_trial(number, active, Status.STOPPED if PRUNED in result.metrics else Status.DONE, failure, value)
+        elif self._is_ordered_to_stop(number) and not active.is_ending:
+            self._stop_process(number)
+            self._end_by_order(number, active)
         elif self._should_continue(number, value, has_saved=CHECKPOINT in result.outputs):
             state.continuing.append(number)
             self._warn_of_silence(number, active)
         else:
-            state.to_stop.setdefault(active.worker, []).append(number)
-            if self.settings.resources is None:  # the worker stops this trial before it starts the next
-                self._release(number)
+            self._stop_process(number)
             self._mark_interrupted(trial)
             self._end_trial(number, active, Status.STOPPED, None, value)
+
+    def _stop_process(self, number: int) -> None:
+        self._state.to_stop.setdefault(self._state.active[number].worker, []).append(number)
+        if self.settings.resources is None:  # the worker stops this trial before it starts the next
+            self._release(number)
 
     def _record_metrics(self, number: int, result: Result) -> float | None:
         """Record a result's values. Return the latest value of the main metric, or None if there is none yet."""
@@ -448,13 +558,18 @@ class ObjectiveTrials(Strategy):
             self._judge_trial(number, status, failure, value)
         if not active.is_repeated and trial.status is Status.FAILED:
             self.searcher.failed(number)
+        elif not active.is_repeated and number in self.steering.stopped and status is Status.STOPPED:
+            self._withdraw(number)
         elif not active.is_repeated:
             self.searcher.told(number, trial.score, *trial.score_objectives(settings.objectives))
         if active.is_ending and isinstance(self.searcher, Pbt):
             self.searcher.retire(number)
         if active.checkpoint:
             saved = state.checkpoints | {number: active.checkpoint}
-            kept = {*self.list_best(settings.keep, saved), *(needed.trial for needed in self.searcher.needed())}
+            kept = {
+                *self.list_best(max(settings.keep, settings.top), saved),
+                *(needed.trial for needed in self.searcher.needed()),
+            }
             state.checkpoints = {other: checkpoint for other, checkpoint in saved.items() if other in kept}
 
     def _judge_trial(self, number: int, status: Status, failure: Failure | None, value: float | None) -> None:
@@ -469,7 +584,8 @@ class ObjectiveTrials(Strategy):
             )
         if failure is not None:
             self._discard(number, Status.FAILED, failure.message)
-            self._count_failure(number, failure)
+            if trial.repeats is None:  # a failed repeat only costs its finalist the win
+                self._count_failure(number, failure)
             return
         values = {
             settings.metric: nan if value is None else value,
@@ -479,6 +595,8 @@ class ObjectiveTrials(Strategy):
             self._discard(number, Status.DIVERGED, diverged[0])
             return
         trial.status = status
+        if trial.repeats is not None:
+            return
         if status is Status.DONE:
             state.longest_s = max(state.longest_s or 0.0, trial.seconds)
             state.last_step = max(state.last_step, trial.epochs)
@@ -516,12 +634,13 @@ class ObjectiveTrials(Strategy):
     @property
     def _spent(self) -> tuple[float, float, float]:
         state = self._state
-        first = state.trials.get(len(self.settings.earlier))
-        return state.now_s - first.began_s if first else 0.0, state.steps, state.gpu_s
+        return self._measure_time_s(state.now_s), state.steps, state.gpu_s
 
     def _check_limits(self) -> None:
         """End the search if it has reached a limit. Raise RunFailed if it is over and no trial is usable."""
         state, settings = self._state, self.settings
+        if state.steering.is_steered:
+            self._follow_orders()
         if not state.ended_by and not self.searcher.finished:
             if spent := settings.find_spent_budget(*self._spent):
                 state.ended_by = spent
@@ -534,8 +653,20 @@ class ObjectiveTrials(Strategy):
             self._mark_interrupted(state.trials[number])
         if self.finished and state.best < 0:
             self._fail_unusable()
-        if self.finished:
+        if self.finished and not state.finalists:
             settings.check_majority(state.failed, state.trials, state.traceback, is_over=True)
+            if settings.top and not self.steering.skips_confirmation:
+                self._begin_confirmation()
+
+    def _begin_confirmation(self) -> None:
+        state, settings = self._state, self.settings
+        ranking = self.list_best(len(state.trials))
+        state.finalists = choose_finalists(state.trials, ranking, settings.top, len(settings.seeds))
+        for finalist in state.finalists:
+            config = state.trials[finalist.trial].config
+            for number, seed in zip(finalist.repeats, settings.seeds, strict=True):
+                state.trials[number] = Trial(dict(config), state.now_s, repeats=finalist.trial, seed=seed)
+                self._queue_trial(number, ActiveTrial(None, is_repeated=True))
 
     def _fail_unusable(self) -> None:
         state = self._state

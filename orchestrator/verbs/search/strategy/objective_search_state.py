@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
 from typing import Any
 
+import msgspec
 from msgspec import Struct
 
 from ripieno import behaviors
@@ -18,7 +19,9 @@ from ripieno.orchestrator.core.event_and_action_types import (
 from ripieno.orchestrator.searching.pruners import PruningState
 from ripieno.orchestrator.searching.trial_resources import Allocation, TrialResources
 from ripieno.orchestrator.searching.trial_score import Mode, Scores
+from ripieno.orchestrator.verbs.search.strategy.objective_confirmation import Finalist
 from ripieno.orchestrator.verbs.search.strategy.search_limits import SearchLimits
+from ripieno.orchestrator.verbs.search.strategy.search_steering import Steering
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Trial
 
 
@@ -37,6 +40,7 @@ class ObjectiveSearchSettings(SearchLimits):
         behavior: The run's behavior version; see `ripieno.behaviors`.
         multiples: Parameters whose sampled values are rounded, each to multiples of this number.
         target: The search ends once a trial has finished with this value or a better one.
+        top, seeds: The number of best configurations that are repeated at the end, and the seeds of each.
     """
 
     metric: str
@@ -52,6 +56,8 @@ class ObjectiveSearchSettings(SearchLimits):
     behavior: int = behaviors.BEHAVIOR
     multiples: Mapping[str, float] = field(default_factory=dict)
     target: float | None = None
+    top: int = 0
+    seeds: Sequence[int] = ()
 
     def round_config(self, config: Mapping[str, Any]) -> dict[str, Json]:
         """Return a copy of a configuration with `multiples` applied. An integer multiple gives integers."""
@@ -133,3 +139,5 @@ class State(Struct):
     warnings: list[str] = []  # the latest
     changed_state: str = ""  # the warning about the first trial that changed a value outside the objective
     retired_gpus: dict[str, list[int]] = {}  # indices, by worker
+    steering: Steering = msgspec.field(default_factory=Steering)
+    finalists: list[Finalist] = []

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from math import inf, sqrt
 
 from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.searching.searcher_interface import Scope
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial, count_causes
 
 MIN_JUDGED = 10  # trials from which a majority of failures fails the search
@@ -29,6 +30,7 @@ class SearchLimits:
         may_fail: Number of trials that may fail before the run does.
         needs_majority: The run fails if most trials do.
         earlier: The trials of the search that this one extends. They count toward no limit.
+        method, scope: The searcher's name and inputs, against which orders are checked.
     """
 
     budget_s: float = inf
@@ -39,6 +41,8 @@ class SearchLimits:
     may_fail: float = inf
     needs_majority: bool = False
     earlier: Sequence[Trial] = ()
+    method: str = ""
+    scope: Scope | None = None
 
     def find_spent_budget(self, seconds: float, steps: float, gpu_s: float) -> str:
         """Describe the first budget that is used up, or return ""."""

@@ -25,6 +25,7 @@ def rank_trials(trials: Mapping[int, Trial], count: int, mode: Mode, *, finished
     interrupted ones that it beats. Learning curves cross, so beating one trial says nothing about those behind it.
     """
     usable = [number for number, trial in trials.items() if trial.score > WORST and not trial.is_infeasible]
+    usable = [number for number in usable if trials[number].repeats is None]
 
     def select(status: Status, *, interrupted: bool = False) -> list[int]:
         group = [n for n in usable if trials[n].status is status and bool(trials[n].cause) is interrupted]

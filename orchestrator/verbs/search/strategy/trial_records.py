@@ -66,6 +66,7 @@ class Trial(Struct, omit_defaults=True):
         mixtures: For a federation with FedLAW, the round of each point with its γ and λ.
         written: For a Flower app, the files that it wrote where other trials can see them.
         continued_at: The highest step or epoch after which it was promoted or started again, and its score there.
+        repeats, seed: For a trial of a function's confirmation, the finalist that it repeats, and its own seed.
     """
 
     config: dict[str, Json]
@@ -90,6 +91,8 @@ class Trial(Struct, omit_defaults=True):
     tested: list[float | None] = []
     mixtures: list[tuple[int, dict[str, float]]] = []
     written: list[str] = []
+    repeats: int | None = None
+    seed: int | None = None
 
     def add_details(self, details: TrialDetails) -> None:
         """Record what the objective or an advisor has chosen for this trial."""

@@ -1,0 +1,65 @@
+"""The `steer` command, for local and submitted searches."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import typer
+
+from ripieno.orchestrator.cli.remote_commands import forward_if_remote
+from ripieno.orchestrator.cli.shared_options import RUNS, RunName, State
+from ripieno.orchestrator.errors import OrderRefused
+
+Finish = Annotated[bool, typer.Option("--finish", help="Stop all trials, and deliver the best so far.")]
+NoConfirm = Annotated[bool, typer.Option("--no-confirm", help="With --finish, also skip search.confirm.")]
+Trials = Annotated[
+    int | None, typer.Option("--trials", metavar="N", help="New total number of trials, including those so far.")
+]
+Budget = Annotated[
+    float | None, typer.Option("--budget-s", metavar="SECONDS", help="New time budget, including the time so far.")
+]
+StopTrial = Annotated[
+    list[int] | None, typer.Option("--stop-trial", metavar="N", help="Stop this running or paused trial.")
+]
+Add = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--add", metavar="CONFIG", help="Try this configuration next, such as '{lr: 0.1}'. Missing values are sampled."
+    ),
+]
+
+
+def steer(
+    run: RunName,
+    finish: Finish = False,
+    no_confirm: NoConfirm = False,
+    trials: Trials = None,
+    budget_s: Budget = None,
+    stop_trial: StopTrial = None,
+    add: Add = None,
+    state: State = RUNS,
+) -> None:
+    """Finish a search early, change its budget, stop a trial or add one."""
+    from ripieno.orchestrator.running.order_sending import build_order, format_options, send_order
+
+    if len(stop_trial or ()) > 1 or len(add or ()) > 1:
+        raise OrderRefused("--stop-trial and --add take one trial at a time. Repeat the command for the others.")
+    order = build_order(
+        finish=finish,
+        confirm=not no_confirm,
+        trials=trials,
+        budget_s=budget_s,
+        stop_trial=stop_trial[0] if stop_trial else None,
+        add=_parse_config(add[0]) if add else None,
+    )
+    forward_if_remote("steer", [run], state, None, format_options(order))
+    print(send_order(run, state, order))
+
+
+def _parse_config(text: str) -> Any:
+    from ripieno.trainers.yaml_reader import UnreadableYaml, parse_yaml
+
+    try:
+        return parse_yaml(text).data or text
+    except UnreadableYaml:
+        return text  # `build_order` shows the right form
