@@ -5,6 +5,7 @@ RipienoError
 │   ├── SpecInvalid      all validation errors of a spec
 │   ├── NotGuarded       importing the task's module starts a run
 │   ├── ObjectiveNotPicklable  the function given to `search` cannot be sent to workers
+│   ├── OrderRefused     a search cannot be steered in this way
 │   ├── NoPlace          no cluster, or not enough resources on it
 │   ├── RunExists        a run with that name exists
 │   ├── RunExistsInStorage        the storage has a run with that name

@@ -339,3 +339,6 @@ runs_flower_clients_on_workers = _since(6)
 
 keeps_padding_rows = _since(6)
 """`federate.together` trains a model with a padded embedding one client after another, so that row stays fixed."""
+
+confirms_objectives = _since(6)
+"""A function's or command's search follows `search.confirm`, which is off by default. Before, it stored a Task's."""

@@ -11,6 +11,7 @@ RUN_TRIAL = "objective"
 
     trial: Its number.
     config: If present, start the trial with this configuration. Otherwise continue it on the same worker.
+    seed: If present, the trial repeats a finalist, with this seed in place of the run's.
     stop: If present, the trials to stop first.
     until: The step, or None. A function then waits in `report` for the next work item.
     wait_s: The time after which the work item ends although the trial runs on, or None.

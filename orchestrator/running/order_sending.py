@@ -94,8 +94,8 @@ def _convert_to_json(value: Any) -> Any:
 
 def _find_search(folder: Path) -> RecordedRun:
     """Return the run or, for a chain, the latest search that it has started."""
-    for stage in reversed(list_stage_folders(folder) or [folder]):
-        if stage.is_dir() and (run := read_replayable(stage)).spec.search is not None and not run.spec.then:
+    for stage in reversed(list_stage_folders(folder)):
+        if (run := read_replayable(stage)).spec.search is not None:
             return run
     raise OrderRefused(f"{folder.name} has started no search, and only a search can be steered.")
 

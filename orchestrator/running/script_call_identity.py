@@ -19,6 +19,7 @@ from pathlib import Path
 
 from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.search_section import Confirm
 
 _START_TIME = re.compile(r"_\d{4}-\d\d-\d\d_\d\d-\d\d-\d\d$")
 """The end of Tune's default name of an experiment."""
@@ -45,6 +46,8 @@ def identify_call(spec: Spec) -> str:
     data = spec.model_dump(mode="json", exclude={"tracking", "behavior"})
     for place in ("state", "storage"):
         data[place] = _START_TIME.sub("", data[place] or "")
+    if spec.searches_objective:  # earlier releases had a Task's default here
+        data["search"]["confirm"] = data["search"]["confirm"] or Confirm().model_dump()
     parts = [os.environ.get("RANK", "").encode()]
     with suppress(OSError):
         parts.append(Path(getattr(sys.modules["__main__"], "__file__", None) or "").read_bytes())

@@ -55,6 +55,7 @@ class CommandTrial(msgspec.Struct, frozen=True):
         variables: They confine it to its cores and GPUs.
         separates_outputs: Give Hydra the trial's folder, and record the files that the trial writes elsewhere.
         sweep: Set if the command is the program of a W&B sweep.
+        seed: It replaces the run's.
     """
 
     number: int
@@ -64,6 +65,7 @@ class CommandTrial(msgspec.Struct, frozen=True):
     grace_s: float
     separates_outputs: bool = False
     sweep: wandb_agent.SweepSettings | None = None
+    seed: int | None = None
 
 
 class CommandProcess:
@@ -237,6 +239,7 @@ def _prepare_trial(node: CommandSettings, trials_folder: str, trial: CommandTria
     settings = msgspec.structs.replace(
         node,
         ranks=trial.ranks,
+        seed=node.seed if trial.seed is None else trial.seed,
         checkpoints=checkpoints,
         tracking=tracking,
         config=trial.config,

@@ -54,6 +54,14 @@ class ImportGenerators:
         if (torch := sys.modules.get("torch")) and torch.initial_seed() == self._torch_seed:
             torch.default_generator.seed()
 
+    def seed_trial(self, seed: int) -> None:
+        """Seed the global generators that the module has imported, even if it has seeded them itself."""
+        random.seed(seed)
+        if numpy_random := sys.modules.get("numpy.random"):
+            numpy_random.seed(seed)
+        if torch := sys.modules.get("torch"):
+            torch.manual_seed(seed)
+
     def _make_source(self, library: str) -> random.Random:
         return random.Random(None if self._seed is None else f"{self._seed} import {library}")
 

@@ -52,6 +52,7 @@ class Start(NamedTuple):
     config: dict[str, Any]
     checkpoint: str = ""
     study: Mapping[str, Any] | None = None
+    has_own_seed: bool = False
 
 
 class Loaded(NamedTuple):
@@ -118,7 +119,10 @@ def serve(connection: Connection, *, owns_process: bool = True) -> None:
             state = ObjectiveState(function) if owns_process else None
 
         def run_trial() -> Returned | Failed:
-            return _RunningTrial(connection.recv(), connection).run(function, state)
+            start = connection.recv()
+            if start.has_own_seed and owns_process:
+                generators.seed_trial(start.trial.seed)
+            return _RunningTrial(start, connection).run(function, state)
 
         redirect_ray_init()
         connection.send(loaded := Loaded(forks.prepare() if forks else ""))

@@ -37,10 +37,12 @@ class Trial:
 
     Attributes:
         number: The trial's number, from 0.
+        seed: The run's `seed`, or another one if `search.confirm` repeats a configuration in this trial.
     """
 
     number: int
     _folder: str
+    seed: int = 0
 
     @property
     def folder(self) -> Path:
@@ -147,7 +149,9 @@ def get_trial() -> Trial | None:
     if link := find_link():
         return link.trial
     if TRIAL_VARIABLE in os.environ:
-        return Trial(int(os.environ[TRIAL_VARIABLE]), os.environ[FOLDER_VARIABLE])
+        return Trial(
+            int(os.environ[TRIAL_VARIABLE]), os.environ[FOLDER_VARIABLE], int(os.environ.get("RIPIENO_SEED", "0"))
+        )
     return None
 
 

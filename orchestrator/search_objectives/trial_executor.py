@@ -210,7 +210,14 @@ class ObjectiveExecutor:
             ranks = settings.command.ranks or len(params.get("gpus", ())) or 1
             variables = _build_environment(params, ranks)
             launch = CommandTrial(
-                number, config, variables, ranks, settings.grace_s, settings.separates_outputs, settings.sweep
+                number,
+                config,
+                variables,
+                ranks,
+                settings.grace_s,
+                settings.separates_outputs,
+                settings.sweep,
+                params.get("seed"),
             )
             journaled = [Report(*params["reported"])] if "reported" in params else []
             self._commands.add(command := CommandProcess(settings.command, settings.trials_folder, launch, journaled))
@@ -226,7 +233,8 @@ class ObjectiveExecutor:
             failed = error.failed if isinstance(error, LoadFailed) else Failed(str(error))
             message = f"the objective cannot be started: {failed.message}"
             raise WorkFailed(_to_failure(Cause.UNFIT, failed._replace(message=message))) from None
-        process.start(Start(Trial(number, f"{settings.trials_folder}/{number}"), config, copy, params.get("study")))
+        trial = Trial(number, f"{settings.trials_folder}/{number}", params.get("seed", settings.import_seed or 0))
+        process.start(Start(trial, config, copy, params.get("study"), has_own_seed="seed" in params))
         return _Running(number, process, params.get("resume"), copy)
 
     def _start_function(self, work: Work, environment: Mapping[str, str]) -> FunctionProcess:

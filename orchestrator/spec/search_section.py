@@ -226,7 +226,7 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
     confirm: Confirm | None = Field(
         default=Confirm(),
         description="settings for retraining the best configurations from scratch after the search. Set it to null "
-        "to skip retraining and use the best trial's weights",
+        "to skip retraining and use the best trial's weights. For a function or command, the default is null",
     )
     start: str | None = Field(
         default=None,
@@ -315,6 +315,8 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
         if value.get("objective") and not value.get("space"):  # the defaults of optuna.create_study
             method = "tpe" if value.get("objectives") else {"median": {"propose": "tpe"}}
             value = {"method": method, **({} if "metric" in value else {"mode": "min"}), **value}
+        if value.get("objective") or value.get("command"):
+            value = {"confirm": None, **value}
         given = value.get("method", "asha")
         name = next(iter(given), "") if isinstance(given, Mapping) else getattr(given, "name", given)
         has_budget = any(map(value.get, ("budget_s", "budget_steps", "budget_gpu_s")))
@@ -337,9 +339,18 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
     @property
     def retraining(self) -> tuple[int, int]:
         """The number of best configurations that are trained again after the search, and the seeds of each."""
-        if self.confirm is None:
+        if self.confirm is None or self.confirmation_obstacle:
             return 0, 0
         return (1, 1) if self.folds else (self.confirm.top, self.confirm.seeds)
+
+    @property
+    def confirmation_obstacle(self) -> str:
+        """The reason why the trials of this function or command cannot be repeated, or ""."""
+        if self.is_optuna:
+            return "an objective without search.space chooses its own values"
+        if self.objective and self.method.name == "pbt":
+            return "pbt changes the configuration of a trial while it runs"
+        return "" if self.has_metric else "the sweep has no metric"
 
     @property
     def has_metric(self) -> bool:

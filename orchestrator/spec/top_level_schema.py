@@ -28,7 +28,7 @@ from ripieno.orchestrator.spec.flower_section import WORKER_TASK, Flower
 from ripieno.orchestrator.spec.merge_section import Merge
 from ripieno.orchestrator.spec.performance_options import Compile, Loader, Profile, Sparse, Watch, read_switch
 from ripieno.orchestrator.spec.predict_section import Predict
-from ripieno.orchestrator.spec.search_section import Search
+from ripieno.orchestrator.spec.search_section import Confirm, Search
 from ripieno.orchestrator.spec.shared_sections import Inject, Resources, Schedule, Section, Times, Tracking, VerbSection
 from ripieno.orchestrator.spec.train_section import Train
 from ripieno.trainers.model_execution_options import ComputeOptions
@@ -53,6 +53,16 @@ class OneVerb(Section):
     @classmethod
     def _expand_federated_search(cls, value: Any) -> Any:
         return expand_federated_search(value) if isinstance(value, dict) else value
+
+    @model_validator(mode="before")
+    @classmethod
+    def _drop_unused_confirmation(cls, value: Any) -> Any:
+        match value:
+            case {"behavior": int(behavior), "search": dict(search)} if not behaviors.confirms_objectives(behavior):
+                has_task = not (search.get("objective") or search.get("command"))
+                if not has_task and search.get("confirm") == Confirm().model_dump():
+                    return {**value, "search": {**search, "confirm": None}}
+        return value
 
     @property
     def given(self) -> tuple[str, ...]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Mapping
-from math import inf
+from math import inf, prod
 from pathlib import Path
 from typing import NoReturn
 
@@ -61,6 +61,7 @@ from ripieno.orchestrator.verbs.search.verb_definition import (
 def _build_strategy(spec: Spec) -> ObjectiveTrials:
     search, per_worker = get_search_section(spec), spec.resources.per_worker
     share = search.trial_resources
+    top, seeds = search.retraining
     settings = ObjectiveSearchSettings(
         search.metric,
         search.direction,
@@ -75,6 +76,8 @@ def _build_strategy(spec: Spec) -> ObjectiveTrials:
         behavior=spec.behavior,
         multiples=search.wandb.q if search.wandb else {},
         target=search.wandb.target if search.wandb else None,
+        top=top,
+        seeds=[(spec.seed + 1 + number) % 2**32 for number in range(seeds)],  # NumPy takes no larger ones
         **build_limits(spec),
     )
     if search.advisor:
@@ -138,6 +141,7 @@ def _read_pickle(spec: Spec) -> Mapping[str, bytes]:
 def _get_goal(spec: Spec) -> Goal:
     search = get_search_section(spec)
     shown, trials = ("stopped_early", "failed", f"best_{search.metric}"), count_trials(search, build_scope(spec))
+    trials += prod(search.retraining)
     return limit_goal(
         spec,
         Goal("trials", trials, "trials", "finishing the last trials", shown, rounds=False, total_metric=PLANNED_TRIALS),
@@ -149,12 +153,14 @@ def _describe(spec: Spec) -> Pairs:
     command = sanitize_text(redact_credentials(shlex.join(search.command or ())), 1000)
     steps = f" of {format_count(search.epochs, 'steps')}" if search.max_step < inf else ""
     criterion = f"{'highest' if search.direction == 'max' else 'lowest'} {search.metric}"
+    top, seeds = search.retraining
     return [
         ("command", command) if command else ("objective", format_task(spec.model_dump())),
         ("workers", f"{search.workers}"),
         ("search", f"{search.optuna_sampler or search.advisor or search.method}, {describe_trial_count(spec, steps)}"),
         ("chosen by", criterion if search.has_metric else "nothing, because the sweep has no metric"),
         *describe_space(search),
+        *([("confirmation", f"the best {top} on {seeds} seeds each")] if top else []),
         *_describe_sweep(spec),
     ]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import shutil
@@ -23,6 +24,7 @@ from ripieno.orchestrator.searching.space_parsing import read_space, walk_parame
 from ripieno.orchestrator.searching.trial_score import infer_direction
 from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.spec.external_program_section import LAUNCHERS, find_launcher
+from ripieno.orchestrator.spec.search_section import Confirm
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
 from ripieno.orchestrator.text_formatting import did_you_mean
 from ripieno.orchestrator.verbs.search.constraint_validation import (
@@ -52,7 +54,7 @@ SEARCH_KEYS = frozenset((
     "objective", "command", "space", "constraints", "method", "metric", "mode", "objectives", "trials", "epochs",
     "budget_s", "budget_steps", "budget_gpu_s", "patience", "max_failed_trials", "start_from", "known", "keep",
     "workers", "min_workers", "prefetch", "trial_resources", "extends", "enqueue", "inherited_trials",
-    "reuse_processes", "fail_early", "optuna_sampler", "advisor", *COMMAND_KEYS,
+    "reuse_processes", "fail_early", "optuna_sampler", "advisor", "confirm", *COMMAND_KEYS,
 ))
 # fmt: on
 """The keys that apply without a Task. All others must keep their defaults."""
@@ -85,6 +87,8 @@ def validate_objective_search(spec: Spec) -> Iterator[Violation]:
     for key, fix in NEED_SPACE.items() if search.is_optuna else ():
         if getattr(search, key):
             yield reject(("search", key), f"needs search.space, which an Optuna objective lacks. {fix}.")
+    if search.confirmation_obstacle and search.confirm not in (None, Confirm()):  # releases accepted a Task's default
+        yield reject(("search", "confirm"), f"cannot repeat trials, because {search.confirmation_obstacle}. Remove it.")
     yield from _validate_launch(spec, search, space) if search.command else ()
     yield from _validate_sweep(search, space) if search.command else ()
     yield from _validate_method(search)
@@ -225,6 +229,9 @@ def check_objective_search(spec: Spec) -> Iterator[Violation]:
         warn_of_unknown_choices(space)
     if not faults and search.command and behaviors.formats_command_arguments(spec.behavior):
         warn_of_changed_placeholders(search.command, space)
+    if search.confirmation_obstacle and search.confirm == Confirm():
+        message = "warning: search.confirm has no effect, because %s. Remove it."
+        logging.getLogger("ripieno").warning(message, search.confirmation_obstacle)
     yield from check_earlier_search(spec, search)
     if search.advisor and current_handover.get() is None:
         yield reject(("search", "advisor"), "needs the objects of a script. Call ripieno.search or ripieno.tune there.")

@@ -233,7 +233,7 @@ def test_parameters_become_arguments():
         ({"extends": "missing"}, {}, ("search", "extends")),
         ({"method": "hyperband"}, {}, ("search", "epochs")),
         ({"batch_size": 7}, {}, ("search", "batch_size")),
-        ({"confirm": {"top": 1}}, {}, ("search", "confirm")),
+        ({"confirm": {"top": 1}, "method": "pbt", "epochs": 4}, {}, ("search", "confirm")),
         ({"metric": "score"}, {}, ("search", "mode")),
         ({"prefetch": 4}, {}, ("search", "prefetch")),
         ({"command": ["true"]}, {}, ("search", "command")),
