@@ -8,7 +8,7 @@ import secrets
 import socket
 import ssl
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from io import BufferedReader
 from tempfile import TemporaryFile
@@ -18,14 +18,15 @@ from typing import IO, Protocol
 from ripieno.cluster.log_streaming.line_splitting import LineSplitter
 from ripieno.cluster.log_streaming.log_sender import (
     DATA,
-    HEADER,
     MAX_FRAME_BYTES,
     RECORD,
     SERVER_NAME,
     SYNC,
     TEXT,
     TIMEOUT_S,
+    TRANSFER,
     OutputAddress,
+    read_frames,
 )
 
 MAX_UNAUTHENTICATED = 256
@@ -44,6 +45,9 @@ class OutputReceiver(Protocol):
 
     def add_record(self, source: str, record: bytes, file: IO[bytes] | None) -> None:
         """Take a record that the process `source` logged, with its file if it has one."""
+
+    def serve_transfer(self, request: bytes, connection: socket.socket, stream: IO[bytes]) -> None:
+        """Answer a request on its connection, whose input is `stream`. May raise OSError."""
 
 
 class OutputServer:
@@ -115,7 +119,7 @@ class OutputServer:
         with suppress(OSError), connection, connection.makefile("rb") as stream:
             try:
                 connection.settimeout(TIMEOUT_S)
-                _, hello = next(_read_frames(stream, MAX_HELLO_BYTES), (b"", b""))
+                _, hello = next(read_frames(stream, MAX_HELLO_BYTES), (b"", b""))
             finally:
                 self._handshake_slots.release()
             secret, _, source = hello.partition(b" ")
@@ -127,7 +131,7 @@ class OutputServer:
         splitter, file = LineSplitter(), None
         with ExitStack() as files:
             try:
-                for kind, body in _read_frames(stream, MAX_FRAME_BYTES):
+                for kind, body in read_frames(stream, MAX_FRAME_BYTES):
                     if kind == TEXT:
                         self._receiver.add_lines(source, splitter.feed(body))
                     elif kind == DATA:
@@ -142,17 +146,11 @@ class OutputServer:
                     elif kind == SYNC:
                         self._receiver.add_lines(source, splitter.feed(b"", final=True))
                         connection.sendall(SYNC)
+                    elif kind == TRANSFER:
+                        self._receiver.serve_transfer(body, connection, stream)
+                        return
             finally:
                 self._receiver.add_lines(source, splitter.feed(b"", final=True))
-
-
-def _read_frames(stream: BufferedReader, max_bytes: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield each frame's type and body, until the stream ends or a frame is too large."""
-    while len(header := stream.read(HEADER.size)) == HEADER.size:
-        kind, size = HEADER.unpack(header)
-        if size > max_bytes or len(body := stream.read(size)) < size:
-            return
-        yield kind, body
 
 
 def _make_tls_context() -> tuple[ssl.SSLContext, str]:

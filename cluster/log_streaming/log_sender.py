@@ -6,9 +6,11 @@ import json
 import socket
 import struct
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from threading import Lock
+from typing import IO
 
 OUTPUT_ENV = "RIPIENO_OUTPUT"
 """Environment variable of a launched process: its `OutputAddress`, as JSON."""
@@ -21,6 +23,9 @@ HEADER = struct.Struct("!cI")
 
 HELLO, TEXT, RECORD, DATA, SYNC = b"H", b"T", b"R", b"D", b"S"
 """Frame types. DATA frames carry the file of the next RECORD. SYNC is answered once all earlier frames are handled."""
+
+TRANSFER = b"C"
+"""The type of a frame with a request, which takes over the rest of its connection."""
 
 MAX_FRAME_BYTES = 1 << 20
 SERVER_NAME = "ripieno-output"
@@ -67,7 +72,7 @@ class OutputConnection:
             if time.monotonic() < self._retry_s:
                 return False
             try:
-                self._socket = self._socket or self._connect()
+                self._socket = self._socket or connect_to_server(self._address, self._source, TIMEOUT_S)
                 self._socket.sendall(HEADER.pack(kind, len(body)) + body)
                 if kind == SYNC and not self._socket.recv(1):
                     raise ConnectionResetError
@@ -89,20 +94,36 @@ class OutputConnection:
                 self._socket.close()
         self._socket = None
 
-    def _connect(self) -> socket.socket:
-        address = self._address
-        if address.port:
-            import ssl
 
-            context = ssl.create_default_context(cadata=address.certificate)
-            context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the certificate is pinned
-            plain = socket.create_connection((address.host, address.port), TIMEOUT_S)
-            plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._socket = context.wrap_socket(plain, server_hostname=SERVER_NAME)
-        else:
-            self._socket = socket.socket(socket.AF_UNIX)
-            self._socket.settimeout(TIMEOUT_S)
-            self._socket.connect(f"\0{address.host}")
-        hello = f"{address.secret} {self._source}".encode()
-        self._socket.sendall(HEADER.pack(HELLO, len(hello)) + hello)
-        return self._socket
+def connect_to_server(address: OutputAddress, source: str, timeout_s: float) -> socket.socket:
+    """Connect to an `OutputServer`, and send the greeting. Raises OSError."""
+    connection: socket.socket
+    if address.port:
+        import ssl
+
+        context = ssl.create_default_context(cadata=address.certificate)
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the certificate is pinned
+        plain = socket.create_connection((address.host, address.port), timeout_s)
+        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        connection = context.wrap_socket(plain, server_hostname=SERVER_NAME)
+    else:
+        connection = socket.socket(socket.AF_UNIX)
+        connection.settimeout(timeout_s)
+    hello = f"{address.secret} {source}".encode()
+    try:
+        if not address.port:
+            connection.connect(f"\0{address.host}")
+        connection.sendall(HEADER.pack(HELLO, len(hello)) + hello)
+    except OSError:
+        connection.close()
+        raise
+    return connection
+
+
+def read_frames(stream: IO[bytes], max_bytes: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yield each frame's type and body, until the stream ends or a frame is too large."""
+    while len(header := stream.read(HEADER.size)) == HEADER.size:
+        kind, size = HEADER.unpack(header)
+        if size > max_bytes or len(body := stream.read(size)) < size:
+            return
+        yield kind, body

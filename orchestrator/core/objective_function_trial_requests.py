@@ -6,6 +6,8 @@ from typing import Any
 
 from msgspec import Struct
 
+from ripieno.orchestrator.core.event_and_action_types import CHECKPOINT, Result
+
 RUN_TRIAL = "objective"
 """Run a trial until it reports a step, ends, or has run for a while. Parameters:
 
@@ -17,14 +19,15 @@ RUN_TRIAL = "objective"
     wait_s: The time after which the work item ends although the trial runs on, or None.
     timeout_s: The time since its start after which the trial is killed, or None.
     cpu, gpus: If present, its cores, and the indices of its GPUs among the worker's.
-    resume: With the input CHECKPOINT: its step, the metrics at that step, and whether the trial must load it.
+    checkpoint: If present, the path of the checkpoint to continue from; see `storage.checkpoint_folders`.
+    resume: With a checkpoint: its step, the metrics at that step, and whether the trial must load it.
     reported: If the trial starts again without a checkpoint: its latest metrics, and their step.
     study: For an Optuna objective; see `optuna_objective_study`.
     prune: If present, an Optuna objective's `should_prune` returns True from now on.
     replies: If present, the next piece of the advisor's messages to the trial. Each message is a line.
 
-A report with a checkpoint ends the work item, whose output CHECKPOINT is then a ZIP file. So does a question to the
-advisor, without an output.
+A report with a checkpoint ends the work item, and so does a question to the advisor. In the runs of earlier releases, a
+checkpoint is a ZIP file in the input or output CHECKPOINT.
 """
 
 STOP_TRIAL = "stop_objective"
@@ -37,6 +40,9 @@ ENDED, SECONDS = "ended", "seconds"
 
 PRUNED = "pruned"
 """A metric of the last result of a trial that raised `optuna.TrialPruned`."""
+
+SAVED = "saved"
+"""A metric of a result whose `TrialDetails` name a new checkpoint."""
 
 PICKLE = "objective"
 """Name of the input that holds a pickled function."""
@@ -54,7 +60,7 @@ MAX_PIECE_CHARS = 1 << 19
 
 
 class TrialDetails(Struct, omit_defaults=True):
-    """The `Result.report` of an objective that chooses its own configuration.
+    """The `Result.report` of an objective that chooses its own configuration or saves a checkpoint.
 
     Attributes:
         config: New parameters.
@@ -65,6 +71,7 @@ class TrialDetails(Struct, omit_defaults=True):
         requests: "stop" after `trial.study.stop()`, and "last" if the trial ends after its next report.
         messages: The next piece of the trial's messages to the advisor.
         changed: The values outside the objective that the trial has changed, such as global variables.
+        checkpoint: The path of the checkpoint that it has just reported.
     """
 
     config: dict[str, Any] = {}
@@ -76,12 +83,18 @@ class TrialDetails(Struct, omit_defaults=True):
     optuna: dict[str, str] = {}
     messages: str = ""
     changed: dict[str, bool] = {}
+    checkpoint: str = ""
 
 
 def thin_points(points: list[tuple[float, float]]) -> None:
     """Drop every other point of a learning curve, except the last, until at most `MAX_POINTS` are left."""
     while len(points) > MAX_POINTS:
         del points[1:-1:2]
+
+
+def has_checkpoint(result: Result) -> bool:
+    """Return True if a trial's work item has ended with a new checkpoint."""
+    return SAVED in result.metrics or CHECKPOINT in result.outputs
 
 
 def is_checkpoint_path(ref: str) -> bool:

@@ -7,6 +7,7 @@ import signal
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from threading import current_thread, main_thread
 from typing import Any
@@ -28,6 +29,7 @@ from ripieno.orchestrator.searching.advisor_interface import AdvisedRun, Advisor
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import locate_part
 from ripieno.orchestrator.tensor_store.persistent_store import PersistedValues
+from ripieno.orchestrator.tensor_store.saved_checkpoints import copy_saved_checkpoint
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.orchestrator.verbs.search.strategy.advised_search import AdvisedTrials, keep_missed_calls
 
@@ -56,7 +58,8 @@ def attach_advisor(
     folder = run.files.path.absolute()
     strategy.restore_advisor(advisor, str(folder))
     handover.prepare(folder, run.spec.tracking_uri(run.files.state))
-    advisor.open(AdvisedRun(str(folder), run.values.get_bytes, lambda: stop() or handover.was_interrupted))
+    copy_checkpoint = partial(copy_saved_checkpoint, run.spec.storage, run.files)
+    advisor.open(AdvisedRun(str(folder), copy_checkpoint, lambda: stop() or handover.was_interrupted))
     handover.was_opened = True
     strategy.advisor = advisor
     try:

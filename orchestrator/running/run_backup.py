@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import socket
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import contextmanager, suppress
 from itertools import chain
 from shutil import rmtree
@@ -22,12 +22,14 @@ from ripieno.orchestrator.errors import BackupIncomplete
 from ripieno.orchestrator.journal.backup import BackupRecord, JournalBackup, read_backup_record
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.storage.checkpoint_folders import CheckpointFolders
 from ripieno.orchestrator.storage.file_store import OUTAGE_S, RETRY_S, STOPPED_S, Storage, retry_storage
 from ripieno.orchestrator.storage.folder_mirror import FolderMirror, list_files
 from ripieno.orchestrator.storage.run_folder import LEASES, PARTS, RunFolder
 from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.storage.storage_lease import StorageLease, get_fence
 from ripieno.orchestrator.storage.uris import is_object_store, join_uri, redact_credentials
+from ripieno.orchestrator.tensor_store.saved_checkpoints import locate_values
 from ripieno.orchestrator.tracking import run_id_file
 
 PINNED = ".uploading"
@@ -41,9 +43,11 @@ class Backup:
 
     Attributes:
         is_ending: The engine may delete its last tensors. The storage keeps its own until it has the outcome.
+        list_checkpoints: Returns the trials' checkpoints that the end of the journal needs. If None, all may be needed.
     """
 
     is_ending = False
+    list_checkpoints: Callable[[], Set[str]] | None = None
 
     def request(self) -> None:
         """Ask for an upload of all that the run has written, without waiting. Raises as `check`."""
@@ -53,6 +57,10 @@ class Backup:
 
     def notify(self, callback: Callable[[], None]) -> None:
         """Set the function that is called, on another thread, when the lease is lost."""
+
+    def list_held_checkpoints(self) -> Set[str]:
+        """Return the trials' checkpoints that a resume from the backup needs, now or after a requested upload."""
+        return frozenset()
 
 
 @contextmanager
@@ -119,7 +127,10 @@ class _Uploader(Backup):
         self._journal = JournalBackup(journal, self._pinned.journal, self._pinned.snapshots, get_fence(lease.name))
         self._storage, self._mirror = storage, FolderMirror(self._pinned.path, storage)
         self._direct = direct
+        self._segments: Sequence[str] = ()  # of the journal, at the last request
         self._adopt_stored_parts(storage)
+        self._checkpoints = CheckpointFolders(locate_values(uri, files))
+        self._held = dict.fromkeys(("requested", "uploading", "stored"), self._list_needed())
         self._changed, self._requested, self._uploaded, self._closed = Condition(), 0, 0, False
         self._error: Exception | None = None
         self._problem, self.has_ended = "", False
@@ -132,7 +143,14 @@ class _Uploader(Backup):
         self._writer.close_segment()
         with self._changed:
             self._requested += 1
+            self._segments = sorted(f"journal/{file.name}" for file in self._files.journal.glob("*.gz"))
+            self._held["requested"] = self._list_needed()
             self._changed.notify_all()
+
+    def list_held_checkpoints(self) -> Set[str]:
+        with self._changed:
+            pending = {*self._held["requested"], *self._held["uploading"]} if self._uploaded < self._requested else ()
+            return {*pending, *(self._held["stored"] if self._direct else ())}
 
     def wait(self, get_patience_s: Callable[[], float]) -> None:
         """Wait for the requested uploads, for as long as they make progress."""
@@ -157,6 +175,9 @@ class _Uploader(Backup):
     def notify(self, callback: Callable[[], None]) -> None:
         self._lease.on_lost = callback
 
+    def _list_needed(self) -> Set[str]:
+        return self.list_checkpoints() if self.list_checkpoints else self._checkpoints.list_work_ids().keys()
+
     def _adopt_stored_parts(self, storage: Storage) -> None:
         """Download the tensors and checkpoints that only the storage has, and note which need no upload."""
         sizes = {} if self._direct else storage.list_sizes()
@@ -175,8 +196,10 @@ class _Uploader(Backup):
                 if self._closed:
                     return
                 requested = self._requested
+                segments = self._segments
+                self._held["uploading"] = self._held["requested"]
             try:
-                self._upload()
+                self._upload(segments)
             except OSError as error:
                 if not self._problem:
                     so = "the run keeps its files on this machine, and retries the upload"
@@ -191,28 +214,37 @@ class _Uploader(Backup):
                 _log.info("backup_caught_up", storage=redact_credentials(self._uri))
             with self._changed:
                 self._uploaded, self._problem = requested, ""
+                self._held["stored"] = self._held["uploading"]
                 self._changed.notify_all()
 
-    def _upload(self) -> None:
+    def _upload(self, segments: Sequence[str]) -> None:
         last = (run_id_file.FILE, self._files.outcome.name)  # they must not be ahead of the journal
         has_ended = self.has_ended
-        with self._pin_files() as names:
+        with self._pin_files(segments) as names:
             self._mirror.upload(name for name in names if name not in last)
             self._journal.copy()
             self._mirror.upload(name for name in names if name in last and has_ended)
             if has_ended or not self.is_ending:
                 self._mirror.remove(self._mirror.copied.keys() - names)
 
+    def _list_files(self) -> Iterator[str]:
+        """Yield the run's files. Of the trials' checkpoints, only those of this upload count, with any `.tmp` files."""
+        root = self._files.path
+        prefix = f"{self._files.values.name}/{self._checkpoints.path.name}/"
+        yield from (name for name in list_files(root) if not name.startswith(prefix))
+        for ref in self._held["uploading"]:
+            for parent, _, names in os.walk(self._files.values / ref):
+                yield from (os.path.relpath(f"{parent}/{name}", root) for name in names)
+
     @contextmanager
-    def _pin_files(self) -> Iterator[Sequence[str]]:
+    def _pin_files(self, segments: Sequence[str]) -> Iterator[Sequence[str]]:
         """Link the journal, and then the files that it may refer to. Yield the names of the latter."""
         root, pinned = self._files.path, self._pinned.path
         rmtree(pinned, ignore_errors=True)
         own = (PINNED, "journal", self._files.backup.name, self._files.resubmission.name, *self._direct)
-        segments = sorted(f"journal/{file.name}" for file in self._files.journal.glob("*.gz"))
         names = []
         try:
-            for name in chain(segments, (name for name in list_files(root) if name.partition("/")[0] not in own)):
+            for name in chain(segments, (name for name in self._list_files() if name.partition("/")[0] not in own)):
                 (pinned / name).parent.mkdir(parents=True, exist_ok=True)
                 try:
                     os.link(root / name, pinned / name)

@@ -26,6 +26,7 @@ from ripieno.orchestrator.replay.mlflow_sync import retry_registration
 from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, read_replayable, require_folders, require_records
 from ripieno.orchestrator.running.advisor_attachment import attach_advisor
 from ripieno.orchestrator.running.callback_runner import CallbackRunner
+from ripieno.orchestrator.running.checkpoint_freeing import free_checkpoints, remove_checkpoints
 from ripieno.orchestrator.running.checkpoint_writing import CheckpointFiles, ModelWriter
 from ripieno.orchestrator.running.client_state_spill import ClientStateSpill
 from ripieno.orchestrator.running.command_code_watch import CommandCodeWatch
@@ -264,7 +265,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
     memory = MemoryMonitor(
         hooks.fork_server.name if hooks.fork_server else None, get_shared_memory_path(run.files.path)
     )
-    with memory, RunOutput(run.files), ExitStack() as workers:
+    with memory, RunOutput(run.files, run.spec.storage), ExitStack() as workers:
         for notice in run.verb.notices(run.spec):
             _log.warning("training_warning", message=notice)
         try:
@@ -311,6 +312,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
                 run.backup.request()
                 if run.spec.command is not None:
                     remove_autosaves(run.spec, run.files)
+                remove_checkpoints(run)
                 # a later run may continue from these
                 run.values.retain({*core.strategy.list_live_refs()} if run.spec.train else ())
         except StartAbandoned:
@@ -412,7 +414,9 @@ def _drive_core(
         inbox.watch(pool.interrupt),
         attach_advisor(run, core.strategy, pool, stop, is_resumed=bool(resumed_on)) as is_stopped_for_advisor,
         ThreadPoolExecutor(1, thread_name_prefix="snapshot") as writer,
+        free_checkpoints(run, core) as sweepers,
     ):
+        watching = [*sweepers, *watching]
 
         def on_snapshot(now_s: float, duration_s: float) -> None:
             interval.restart(now_s, duration_s)

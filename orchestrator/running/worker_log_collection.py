@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -16,9 +17,11 @@ from ripieno.cluster.log_streaming.log_receiver import OutputServer
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.progress.worker_output_filter import ENGINE_LOG, TERMINAL, OutputEcho
+from ripieno.orchestrator.search_objectives.checkpoint_transfer import CheckpointServer
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.stdout_log_files import FIRST, OutputLog
 from ripieno.orchestrator.storage.user_logged_data import UserLog
+from ripieno.orchestrator.tensor_store.saved_checkpoints import locate_values
 from ripieno.orchestrator.workers.output_capture import offer_output_environment
 
 TICK_S = 1.0
@@ -27,10 +30,12 @@ TICK_S = 1.0
 class RunOutput:
     """A context that stores what a run's processes print and log in its folder, and shows their lines. Thread-safe.
 
-    Leave it after those processes have ended, so that their last lines are included.
+    Leave it after those processes have ended, so that their last lines are included. Its connections also carry the
+    checkpoints of trials on other hosts, for which `storage` is that of the run's spec.
     """
 
-    def __init__(self, files: RunFolder) -> None:
+    def __init__(self, files: RunFolder, storage: str | None = None) -> None:
+        self._checkpoints = CheckpointServer(locate_values(storage, files))
         self._log, self._user_log = OutputLog(files.path), UserLog(files.path)
         self._echo = OutputEcho(ENGINE_LOG if ENGINE_VARIABLE in os.environ else TERMINAL, str(files.path / FIRST))
         self._servers: dict[str, OutputServer] = {}
@@ -71,6 +76,9 @@ class RunOutput:
             self._user_log.add(source, json.loads(record), file)
         except (OSError, ValueError) as error:
             self.add_lines(source, [sanitize_text(f"[a logged item could not be stored: {error}]")])
+
+    def serve_transfer(self, request: bytes, connection: socket.socket, stream: IO[bytes]) -> None:
+        self._checkpoints.serve(request, connection, stream)
 
     def _tick(self) -> None:
         while not self._closing.wait(TICK_S):

@@ -52,11 +52,16 @@ class Trial:
 
 
 class Report(NamedTuple):
-    """Validated metrics, with their step and checkpoint folder if those were given."""
+    """Validated metrics, with their step and checkpoint folder if those were given.
+
+    Attributes:
+        is_copy: Ripieno has made the folder, so the trial will not overwrite its files.
+    """
 
     metrics: dict[str, float]
     step: float | None = None
     checkpoint: str = ""
+    is_copy: bool = False
 
 
 class TrialLink(NamedTuple):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import io
 import os
 import sys
@@ -31,11 +32,13 @@ from ripieno.orchestrator.core.objective_function_trial_requests import (
     PICKLE,
     POINT,
     PRUNED,
+    SAVED,
     SECONDS,
     STOP_TRIAL,
     thin_points,
 )
 from ripieno.orchestrator.external_programs.environment import CommandSettings
+from ripieno.orchestrator.search_objectives.checkpoint_transfer import CheckpointClient
 from ripieno.orchestrator.search_objectives.command_process import CommandProcess, CommandTrial
 from ripieno.orchestrator.search_objectives.function_process import FunctionProcess, LoadFailed
 from ripieno.orchestrator.search_objectives.objective_function_runner import (
@@ -49,6 +52,7 @@ from ripieno.orchestrator.search_objectives.objective_function_runner import (
 from ripieno.orchestrator.search_objectives.objective_loading import FunctionSource
 from ripieno.orchestrator.search_objectives.trial_api import METRICS_PREFIX, STEP, UNNAMED, Report, Trial
 from ripieno.orchestrator.search_objectives.wandb_agent import SweepSettings
+from ripieno.orchestrator.storage.checkpoint_folders import list_checkpoint_files
 from ripieno.orchestrator.worker_pools.executor_interface import MetricsWithReport, WorkFailed
 
 MAX_METRICS = 1000
@@ -73,6 +77,7 @@ class ObjectiveSettings:
         sampler, import_seed: See `FunctionSource`.
         separates_outputs, sweep: See `CommandTrial`.
         variables: Environment variables of a function's process.
+        values_folder: The engine's folder for checkpoints; "" if it is of an earlier release, which takes ZIP files.
     """
 
     function: str
@@ -91,6 +96,7 @@ class ObjectiveSettings:
     separates_outputs: bool = False
     sweep: SweepSettings | None = None
     variables: Mapping[str, str] = field(default_factory=dict)
+    values_folder: str = ""
 
 
 @dataclass(slots=True)
@@ -99,7 +105,7 @@ class _Running:
 
     Attributes:
         resume: The parameter `resume`, until the trial asks for its checkpoint, which is in `checkpoint_copy`.
-        saved: The folder of a checkpoint that it has just reported.
+        saved: Its last report, if that has a checkpoint that was not yet stored.
         details: The fields of `TrialDetails` that were not yet sent.
         messages, replies: The text for and from the advisor that was not yet passed on.
     """
@@ -108,8 +114,8 @@ class _Running:
     process: FunctionProcess | CommandProcess
     resume: tuple[float, dict[str, float], bool] | None = None
     checkpoint_copy: str = ""
-    saved: str = ""
-    details: dict[str, dict[str, Any]] = field(default_factory=dict)
+    saved: Report | None = None
+    details: dict[str, Any] = field(default_factory=dict)
     is_pruned: bool = False
     started_s: float = field(default_factory=monotonic)
     step: float = 0.0
@@ -141,6 +147,7 @@ class ObjectiveExecutor:
     Args:
         read, write: Load and store the bytes of a work item's input or output.
         in_process: Run functions on threads of this process, for debugging.
+        checkpoints: By default, they are written directly.
     """
 
     def __init__(
@@ -150,7 +157,9 @@ class ObjectiveExecutor:
         write: Callable[[Ref, bytes], None],
         *,
         in_process: bool = False,
+        checkpoints: CheckpointClient | None = None,
     ) -> None:
+        self._checkpoints = checkpoints or CheckpointClient(Path(settings.values_folder))
         self._settings, self._read, self._write, self._in_process = settings, read, write, in_process
         self._running: dict[int, _Running] = {}
         self._idle: list[FunctionProcess] = []
@@ -179,15 +188,16 @@ class ObjectiveExecutor:
         failure, ended = self._advance(
             trial, params["until"] or inf, params["wait_s"] or inf, params["timeout_s"] or inf
         )
-        outputs = {CHECKPOINT: Ref(f"{work.id}.{CHECKPOINT}")} if trial.saved else {}
-        if outputs and (failure := self._store_checkpoint(trial, outputs[CHECKPOINT])):
+        outputs: dict[str, Ref] = {}
+        if trial.saved and (failure := self._store_checkpoint(trial, trial.saved, work.id, outputs)):
             self._end(number, stop=True, failed=True)
         metrics = MetricsWithReport({SECONDS: monotonic() - trial.started_s, ENDED: float(ended)})
         metrics |= {f"{METRIC}{name}": value for name, value in trial.metrics.items()}
         metrics |= {f"{POINT}{step!r}": value for step, value in trial.points}
         metrics |= {PRUNED: 1.0} if trial.is_pruned else {}
+        metrics |= {SAVED: 1.0} if CHECKPOINT in trial.details else {}
         metrics.report = trial.take_details()
-        trial.points, trial.saved = [], ""
+        trial.points, trial.saved = [], None
         if failure is not None:
             raise WorkFailed(failure, metrics)
         return outputs, metrics
@@ -222,11 +232,9 @@ class ObjectiveExecutor:
             journaled = [Report(*params["reported"])] if "reported" in params else []
             self._commands.add(command := CommandProcess(settings.command, settings.trials_folder, launch, journaled))
             return _Running(number, command)
-        environment, copy = {**settings.variables, **_build_environment(params)}, ""
+        environment = {**settings.variables, **_build_environment(params)}
+        copy = self._load_checkpoint(work)
         try:
-            if CHECKPOINT in work.inputs:
-                copy = mkdtemp(prefix="ripieno-checkpoint-")
-                extract_files(ZipFile(io.BytesIO(self._read(work.inputs[CHECKPOINT]))), Path(copy))
             process = self._take_idle(environment) or self._start_function(work, environment)
         except (LoadFailed, OSError) as error:
             rmtree(copy, ignore_errors=True)
@@ -235,7 +243,7 @@ class ObjectiveExecutor:
             raise WorkFailed(_to_failure(Cause.UNFIT, failed._replace(message=message))) from None
         trial = Trial(number, f"{settings.trials_folder}/{number}", params.get("seed", settings.import_seed or 0))
         process.start(Start(trial, config, copy, params.get("study"), has_own_seed="seed" in params))
-        return _Running(number, process, params.get("resume"), copy)
+        return _Running(number, process, params.get("resume") if copy else None, copy)
 
     def _start_function(self, work: Work, environment: Mapping[str, str]) -> FunctionProcess:
         settings, pickled = self._settings, self._read(work.inputs[PICKLE]) if PICKLE in work.inputs else b""
@@ -246,19 +254,49 @@ class ObjectiveExecutor:
             _explain_slow_start(process.obstacle)
         return process
 
-    def _store_checkpoint(self, trial: _Running, ref: Ref) -> Failure | None:
+    def _load_checkpoint(self, work: Work) -> str:
+        """Return a copy of the checkpoint that a trial continues from, or "". Raises WorkFailed."""
+        if "resume" not in work.params:
+            return ""
+        copy = ""
+        try:
+            copy = mkdtemp(prefix="ripieno-checkpoint-")
+            if CHECKPOINT in work.inputs:
+                extract_files(ZipFile(io.BytesIO(self._read(work.inputs[CHECKPOINT]))), Path(copy))
+            else:
+                self._checkpoints.load(str(work.params[CHECKPOINT]), Path(copy))
+        except OSError as error:
+            rmtree(copy, ignore_errors=True)
+            if not isinstance(error, FileNotFoundError):
+                failed = Failed(f"the checkpoint cannot be loaded: {error}")
+                raise WorkFailed(_to_failure(Cause.BAD_REPLY, failed)) from None
+            print(f"warning: trial {work.params['trial']} starts without its checkpoint: {error}", file=sys.stderr)
+            return ""
+        return copy
+
+    def _store_checkpoint(
+        self, trial: _Running, saved: Report, work_id: int, outputs: dict[str, Ref]
+    ) -> Failure | None:
+        """Store a checkpoint, and name it in the trial's details or, for an earlier release, in `outputs`."""
         if trial.resume and trial.resume[2]:
             reason = "the objective did not load its checkpoint, which pbt needs. Start from ripieno.get_checkpoint()"
             return Failure(Cause.UNFIT, reason)
         if self._settings.prefetch > 1:  # the worker would start its next trial meanwhile
             return Failure(Cause.UNFIT, "a trial cannot report a checkpoint with search.prefetch. Remove that key")
-        folder = Path(trial.saved)
+        folder = Path(saved.checkpoint)
         try:
-            files = sorted(str(file.relative_to(folder)) for file in folder.rglob("*") if file.is_file())
-            archive = zip_files(folder, files, ZIP_STORED)
-        except (OSError, ValueError) as error:
-            return _to_failure(Cause.USER_ERROR, Failed(f"the checkpoint cannot be read: {error}"))
-        self._write(ref, archive)
+            if self._settings.values_folder:
+                trial.details[CHECKPOINT] = self._checkpoints.save(folder, trial.number, work_id, link=saved.is_copy)
+            else:
+                outputs[CHECKPOINT] = Ref(f"{work_id}.{CHECKPOINT}")
+                self._write(outputs[CHECKPOINT], zip_files(folder, list_checkpoint_files(folder), ZIP_STORED))
+        except (FileNotFoundError, PermissionError, ValueError) as error:
+            return _to_failure(Cause.USER_ERROR, Failed(f"the checkpoint cannot be copied: {error}"))
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                reason = f"{self._settings.values_folder} has no space for a checkpoint of trial {trial.number}."
+                return Failure(Cause.NO_ROOM, f"{reason} Free some space there.")
+            return _to_failure(Cause.BAD_REPLY, Failed(f"the checkpoint cannot be stored: {error}"))
         return None
 
     def _take_idle(self, environment: Mapping[str, str]) -> FunctionProcess | None:
@@ -330,7 +368,7 @@ class ObjectiveExecutor:
         if is_over or failure:
             self._end(trial.number, stop=True, failed=failure is not None)
             return failure, True
-        trial.saved = report.checkpoint
+        trial.saved = report if report.checkpoint else None
         if step is not None:
             trial.step = step
             trial.points.append((step, trial.metrics[self._settings.metric]))

@@ -6,7 +6,8 @@ Unlike a `Searcher`, an advisor may use clocks, files and databases. Its answers
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Literal, NamedTuple, Protocol
+from pathlib import Path
+from typing import Literal, NamedTuple, Protocol
 
 from msgspec import Struct
 
@@ -72,12 +73,12 @@ class AdvisedRun(NamedTuple):
 
     Attributes:
         folder: The run's folder.
-        read: Returns the ZIP file of a request's checkpoint.
+        copy_checkpoint: Replaces a folder with a request's checkpoint.
         is_stopped: Returns True once the run should stop, so that a wait can end.
     """
 
     folder: str
-    read: Callable[[Any], bytes]
+    copy_checkpoint: Callable[[str, Path], object]
     is_stopped: Callable[[], bool]
 
 

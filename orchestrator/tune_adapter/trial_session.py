@@ -113,7 +113,7 @@ class TrialSession(TuneSession):
 
     @contextmanager
     def _write_checkpoint(self) -> Iterator[tuple[str, Saved]]:
-        """Yield the folder of the next checkpoint, and then send its files to the run."""
+        """Yield the folder of the next checkpoint, which the run then links or, from another host, receives."""
         saved = Saved(f"checkpoint_{self._checkpoints:06d}", self._is_shared)
         if self._is_shared:
             folder = str(Path(self.start.folder, saved.name))
@@ -125,7 +125,7 @@ class TrialSession(TuneSession):
             rmtree(self._checkpoint, ignore_errors=True)
         self._checkpoint = folder
         self._checkpoints += 1
-        self._link.deliver(Report({}, checkpoint=folder))
+        self._link.deliver(Report({}, checkpoint=folder, is_copy=True))
 
     def _complete_result(self, metrics: Mapping[str, Any]) -> dict[str, Any]:
         """Add the entries that Tune adds to each result."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import random
 import time
 from collections.abc import Iterator, Sequence
@@ -10,9 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from math import inf
 from pathlib import Path
-from shutil import rmtree
 from typing import Any
-from zipfile import ZipFile
 
 import numpy as np
 from ray.tune.callback import CallbackList
@@ -20,7 +17,6 @@ from ray.tune.result import SHOULD_CHECKPOINT
 from ray.tune.schedulers import PopulationBasedTraining, PopulationBasedTrainingReplay, TrialScheduler
 from ray.tune.utils import unflattened_lookup
 
-from ripieno.cluster.zip_archives import extract_files
 from ripieno.orchestrator.core.objective_function_trial_requests import TrialDetails
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.search_objectives.objective_pickling import dump_text, load_text
@@ -272,9 +268,7 @@ class TuneAdvisor:
     def _add_checkpoint(self, trial: TuneTrial, saved: Saved, result: dict[str, Any], request: Request) -> Any:
         folder = Path(trial.path, saved.name)
         if self._run and not saved.is_written:
-            rmtree(folder, ignore_errors=True)
-            folder.mkdir(parents=True)
-            extract_files(ZipFile(io.BytesIO(self._run.read(request.checkpoint))), folder)
+            self._run.copy_checkpoint(request.checkpoint, folder)
         checkpoint = StoredCheckpoint.from_directory(folder)
         checkpoint.run = self._run_name
         checkpoint.ref = request.checkpoint

@@ -25,12 +25,14 @@ from safetensors.numpy import load, save
 
 from ripieno import behaviors
 from ripieno.cluster.launchers.node_grant import get_grant_channel
+from ripieno.cluster.log_streaming import OUTPUT_ENV
 from ripieno.cluster.peer_host_connections import accept_peers
 from ripieno.cluster.worker_connections import SessionCredentials, WorkerSession
 from ripieno.orchestrator.core.engine_interfaces import Values
 from ripieno.orchestrator.core.event_and_action_types import Cause, Ref, Work
 from ripieno.orchestrator.external_programs.environment import CommandSettings, locate_checkpoints, prepare_node
 from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.search_objectives.checkpoint_transfer import CheckpointClient
 from ripieno.orchestrator.search_objectives.command_process import run_for_first_host
 from ripieno.orchestrator.search_objectives.ray_in_trials import describe_connection
 from ripieno.orchestrator.search_objectives.trial_executor import ObjectiveExecutor, ObjectiveSettings
@@ -56,6 +58,8 @@ REFUSE_RAY_TRAIN = {"RAY_TRAIN_CALLBACKS": "ripieno.orchestrator.search_objectiv
 
 
 def build_objective_settings(spec: Spec, started: Started, tracking: Mapping[str, str] = {}) -> ObjectiveSettings:
+    from ripieno.orchestrator.tensor_store.saved_checkpoints import locate_values  # workers need no pyarrow
+
     search, files = spec.search, RunFolder(Path(started.folder, spec.state, started.run))
     assert search is not None
     return ObjectiveSettings(
@@ -75,6 +79,7 @@ def build_objective_settings(spec: Spec, started: Started, tracking: Mapping[str
         separates_outputs=behaviors.separates_trial_outputs(spec.behavior),
         sweep=SweepSettings(search.metric, search.wandb.nested) if search.wandb else None,
         variables=describe_connection() | (REFUSE_RAY_TRAIN if get_grant_channel() else {}),
+        values_folder=str(locate_values(spec.storage, files)),
     )
 
 
@@ -150,6 +155,7 @@ def serve(argument: str) -> None:
     worker, objective, threads = _prepare_host(argument)
     ends: SimpleQueue[BaseException | None] = SimpleQueue()
     is_ending = Event()
+    checkpoints = CheckpointClient(Path(objective.values_folder), os.environ.get(OUTPUT_ENV, ""), share=worker.share)
     signal.signal(signal.SIGUSR1, lambda *_: ends.put(InterruptedError("the node is draining")))  # DRAIN_SIGNAL
 
     def read(ref: Ref) -> bytes:
@@ -179,7 +185,7 @@ def serve(argument: str) -> None:
         WorkerSession(
             worker.endpoint, worker.name, slots=worker.slots, labels=describe_host(), share=worker.share
         ) as session,
-        closing(ObjectiveExecutor(objective, read, write)) as executor,
+        closing(ObjectiveExecutor(objective, read, write, checkpoints=checkpoints)) as executor,
     ):
         for _ in range(threads):
             Thread(target=work, name="trials", daemon=True).start()

@@ -9,7 +9,6 @@ from ripieno.orchestrator.core.event_and_action_types import (
     AUTOSAVE_AGE,
     AUTOSAVE_DURATION,
     AUTOSAVES,
-    CHECKPOINT,
     COMMAND,
     KILLED,
     Actions,
@@ -17,7 +16,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Result,
     Work,
 )
-from ripieno.orchestrator.core.objective_function_trial_requests import RUN_TRIAL
+from ripieno.orchestrator.core.objective_function_trial_requests import RUN_TRIAL, has_checkpoint
 
 
 class UnsavedWork:
@@ -77,7 +76,7 @@ class UnsavedTrials(WorkInFlight):
         self._saved_s: dict[object, float] = {}  # by trial
 
     def _note_result(self, work: Work, result: Result) -> None:
-        if CHECKPOINT in result.outputs:
+        if has_checkpoint(result):
             self._saved_s.pop(work.params.get("trial"), None)
 
     def _find_last_save_s(self, work: Work, now_s: float) -> float:

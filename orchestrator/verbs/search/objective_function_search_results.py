@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import io
 import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from shutil import rmtree
 from typing import TYPE_CHECKING
-from zipfile import ZipFile
 
-from ripieno.cluster.zip_archives import extract_files
 from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.objective_function_trial_requests import SECONDS
 from ripieno.orchestrator.models.trial_table_rows import (
@@ -23,6 +19,7 @@ from ripieno.orchestrator.result_files.result_writer_interface import FinishedRu
 from ripieno.orchestrator.search_objectives.shared_paths import describe_shared_paths
 from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.tensor_store.saved_checkpoints import CheckpointReplaced, copy_saved_checkpoint
 from ripieno.orchestrator.tracking.failure_tags import tag_failed_trials
 from ripieno.orchestrator.verbs.search.failed_leaders import (
     find_failed_leaders,
@@ -66,7 +63,6 @@ def build_objective_tables(spec: Spec, strategy: Strategy) -> Mapping[str, pa.Ta
 
 def write_objective_results(finished: FinishedRun) -> Results:
     """Write the table and the plots of a search that is done or has failed."""
-    from ripieno.orchestrator.tensor_store.tiered_store import TieredValues
     from ripieno.orchestrator.verbs.search.results.tables import (
         SearchObjectives,
         estimate_importance,
@@ -79,14 +75,15 @@ def write_objective_results(finished: FinishedRun) -> Results:
     state, rows = strategy.progress, _build_rows(strategy, search.keep)
     folder.mkdir(exist_ok=True)
     best = sorted((row for row in rows if row.rank), key=lambda row: row.rank or 0)
+    lost = []
     for row in best:
         if saved := state.checkpoints.get(row.trial):
-            assert isinstance(finished.values, TieredValues)
-            data = finished.values.get_bytes(saved.ref)
             target = finished.files.locate_trial_checkpoint(row.trial)
-            rmtree(target, ignore_errors=True)  # a run that failed and was resumed has an older one
-            target.mkdir(parents=True, exist_ok=True)
-            extract_files(ZipFile(io.BytesIO(data)), target)
+            try:
+                copy_saved_checkpoint(finished.spec.storage, finished.files, saved.ref, target)
+            except CheckpointReplaced:
+                if not target.is_dir():  # otherwise an engine was killed after it had written the results
+                    lost.append(("warning", f"the checkpoint of trial {row.trial} is missing from the run's values"))
     objectives = SearchObjectives(search.metric, search.direction, search.objectives)
     write_trial_files(rows, objectives, best[0].trial if best else -1, folder)
     write_importance(estimate_importance(search, list(state.trials.values())), folder)
@@ -94,7 +91,7 @@ def write_objective_results(finished: FinishedRun) -> Results:
     children = [build_trial_run(strategy, row.trial, is_kept=True) for row in tracked]
     trials_folder = finished.files.path / "trials"
     tags = tag_failed_trials({row.trial: row.cause for row in rows})
-    summary = [*_summarize_trials(strategy, rows)]
+    summary = [*_summarize_trials(strategy, rows), *lost]
     if not search.has_metric:
         summary.append(("chosen", "none, because the sweep has no metric. The table has the logged metrics"))
     elif best:

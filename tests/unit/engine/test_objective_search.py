@@ -1,8 +1,9 @@
 """Searches over a function, with the real core and executor in this process."""
 
-from contextlib import closing
+from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -36,8 +37,10 @@ def run(section, seen=lambda core, batch: None):
     """Return the finished core and its trial table."""
     spec = Spec.model_validate({"search": section})
     core = build_core(spec)
-    settings, values = build_objective_settings(spec, STARTED), {}
-    with closing(ObjectiveExecutor(settings, values.get, values.__setitem__, in_process=True)) as executor:
+    with ExitStack() as stack:
+        started = STARTED._replace(folder=stack.enter_context(TemporaryDirectory()))
+        executor = ObjectiveExecutor(build_objective_settings(spec, started), None, None, in_process=True)
+        stack.callback(executor.close)
         for batch, _ in run_event_loop(core, InlinePool(2, executor.execute, count(0.0, 0.01).__next__)):
             seen(core, batch)
     return core, get_verb(spec).tables(spec, core.strategy)["trials.arrow"].to_pylist()

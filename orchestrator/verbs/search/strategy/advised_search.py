@@ -132,8 +132,8 @@ class AdvisedTrials(ObjectiveTrials):
     def is_paused(self, number: int) -> bool:
         return number in self._advised.paused
 
-    def list_live_refs(self) -> Iterable[Ref]:
-        return [*super().list_live_refs(), *map(Ref, self._advised.checkpoints)]
+    def list_checkpoints(self) -> set[Ref]:
+        return {*super().list_checkpoints(), *map(Ref, self._advised.checkpoints)}
 
     @property
     def state(self) -> Any:

@@ -35,6 +35,8 @@ from ripieno.orchestrator.core.objective_function_trial_requests import (
     SECONDS,
     STOP_TRIAL,
     TrialDetails,
+    has_checkpoint,
+    is_checkpoint_path,
     thin_points,
 )
 from ripieno.orchestrator.errors import OrderRefused, RunFailed
@@ -198,8 +200,13 @@ class ObjectiveTrials(SteeredSearch):
         return self._state
 
     def list_live_refs(self) -> Iterable[Ref]:
+        values = (ref for ref in self.list_checkpoints() if not is_checkpoint_path(ref))
+        return [*self.settings.inputs.values(), *sorted(values)]
+
+    def list_checkpoints(self) -> set[Ref]:
+        """Return the checkpoints that a trial may continue from, and those of the best trials."""
         saved = (*self._state.checkpoints.values(), *(active.checkpoint for active in self._state.active.values()))
-        return [*self.settings.inputs.values(), *(checkpoint.ref for checkpoint in saved if checkpoint)]
+        return {checkpoint.ref for checkpoint in saved if checkpoint}
 
     @property
     def state(self) -> tuple[State, Any, Comparisons]:
@@ -404,7 +411,10 @@ class ObjectiveTrials(SteeredSearch):
                 if (seed := state.trials[number].seed) is not None:
                     params["seed"] = seed
                 if saved := active.checkpoint:
-                    inputs[CHECKPOINT] = saved.ref
+                    if is_checkpoint_path(saved.ref):
+                        params[CHECKPOINT] = saved.ref
+                    else:
+                        inputs[CHECKPOINT] = saved.ref
                     params["resume"] = [saved.step, saved.metrics, settings.needs_checkpoints]
                 elif (trial := state.trials[number]).score > WORST and behaviors.passes_last_report(settings.behavior):
                     params["reported"] = [{**trial.others, settings.metric: self.to_value(trial.score)}, trial.epochs]
@@ -454,7 +464,7 @@ class ObjectiveTrials(SteeredSearch):
         elif self._is_ordered_to_stop(number) and not active.is_ending:
             self._stop_process(number)
             self._end_by_order(number, active)
-        elif self._should_continue(number, value, has_saved=CHECKPOINT in result.outputs):
+        elif self._should_continue(number, value, has_saved=has_checkpoint(result)):
             state.continuing.append(number)
             self._warn_of_silence(number, active)
         else:
@@ -478,8 +488,11 @@ class ObjectiveTrials(SteeredSearch):
         if not active.seconds:  # the first result of this attempt
             trial.epochs = active.checkpoint.step if active.checkpoint else 0.0
             trial.points = [point for point in trial.points if active.checkpoint and point[0] <= trial.epochs]
+        ref = result.outputs.get(CHECKPOINT)
         if result.report:
-            self._record_details(number, msgspec.msgpack.decode(result.report, type=TrialDetails))
+            details = msgspec.msgpack.decode(result.report, type=TrialDetails)
+            self._record_details(number, details)
+            ref = ref or Ref(details.checkpoint)
         elapsed_s, active.seconds = metrics[SECONDS] - active.seconds, metrics[SECONDS]
         trial.seconds += elapsed_s
         state.gpu_s += elapsed_s * (active.allocation.gpu if active.allocation else self.settings.gpus)
@@ -494,7 +507,7 @@ class ObjectiveTrials(SteeredSearch):
                 trial.points.pop()
             trial.points += [point for point in points if isfinite(point[1])]
             thin_points(trial.points)
-        if ref := result.outputs.get(CHECKPOINT):
+        if ref:
             active.checkpoint = SavedCheckpoint(ref, trial.epochs, dict(trial.others), trial.config)
         value = trial.others.pop(self.settings.metric, None)
         trial.score = WORST if value is None else to_score(value, self.settings.mode)
