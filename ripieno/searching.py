@@ -33,27 +33,30 @@ class SearchResult:
         best_value: Its value of the search's metric.
         trials: One row per trial, as in `results/trials.arrow`.
         outcome: The outcome of the run, with its name and folder.
+        is_partial: The search has not finished, so these are its trials so far.
     """
 
     best_config: dict[str, Any]
     best_value: float
     trials: pa.Table
     outcome: Outcome
+    is_partial: bool = False
 
     @classmethod
-    def load(cls, run: str, *, state: Path | str = STATE) -> SearchResult:
-        """Read the result of a finished search, such as one from `ripieno run`.
+    def load(cls, run: str, *, state: Path | str = STATE, so_far: bool = False) -> SearchResult:
+        """Read the result of a search, such as one from `ripieno run`.
 
         Args:
             run: The run's ID, a unique prefix of it, or "last".
             state: The state folder.
+            so_far: Also read a search that is running, was stopped or killed, or has failed.
 
         Returns:
             The result. Its `best_config` has labels in place of Python objects.
 
         Raises:
             NoSuchRun: No search matches.
-            RunFailed: The search has not finished.
+            RunFailed: The search has not finished, or with `so_far`, no trial has ended with a value.
         """
         from ripieno.orchestrator.errors import RunFailed
         from ripieno.orchestrator.storage.run_lookup import find_run
@@ -61,9 +64,16 @@ class SearchResult:
         from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 
         folder = find_run(require_path("state", state), run, "search").resolve()
-        if (outcome := load_outcome(folder)) is None:
-            raise RunFailed(f"the search {folder.name} has not finished. Wait for it, or resume it")
-        return _read_result(outcome)
+        outcome = load_outcome(folder)
+        if outcome is not None and outcome.outcome == "done":
+            return _read_result(outcome)
+        if so_far:
+            return _read_partial_result(folder)
+        problem = f"has no result: {outcome.reason}" if outcome and outcome.reason else "has not finished"
+        raise RunFailed(
+            f"the search {folder.name} {problem.rstrip('.')}. Wait for it, resume it, or read its trials so far with "
+            "SearchResult.load(run, so_far=True)"
+        )
 
     @property
     def best_checkpoint(self) -> Path | None:
@@ -94,16 +104,24 @@ class SearchResult:
         Returns:
             The study. Stopped trials are PRUNED, and other metrics are user attributes.
         """
-        from ripieno.orchestrator.replay.stored_run_reader import read_run
-        from ripieno.orchestrator.verbs.search.earlier_search import read_trials
+        from ripieno.orchestrator.journal.reader import JournalReader
+        from ripieno.orchestrator.models.stored_trials import read_search_spec
+        from ripieno.orchestrator.storage.run_folder import RunFolder
+        from ripieno.orchestrator.verbs.search.earlier_search import parse_trials
         from ripieno.orchestrator.verbs.search.results.optuna_study import convert_to_study
 
-        files, _, started, _ = read_run(self.outcome.folder)
+        files = RunFolder(self.outcome.folder)
+        section = read_search_spec(files).search
+        started = JournalReader(files.journal, files.run).started()
+        assert section is not None
+        assert started is not None
         began = datetime.fromisoformat(started.started_at).astimezone().replace(tzinfo=None)
-        return convert_to_study(*read_trials(files), began, storage=storage, study_name=study_name or files.run)
+        trials = parse_trials(section, self.trials)
+        return convert_to_study(section, trials, began, storage=storage, study_name=study_name or files.run)
 
     def __repr__(self) -> str:
-        return f"SearchResult(run={self.outcome.run!r}, best_value={self.best_value}, best_config={self.best_config})"
+        best = f"best_value={self.best_value}, best_config={self.best_config}"
+        return f"SearchResult(run={self.outcome.run!r}, {best}{', is_partial=True' if self.is_partial else ''})"
 
 
 def search(
@@ -262,15 +280,35 @@ def _pickle_function(function: Callable[..., Any], name: str, folder: Path) -> s
     return str(file)
 
 
-def _read_result(outcome: Outcome) -> SearchResult:
-    import pyarrow as pa
-
+def _read_partial_result(folder: Path) -> SearchResult:
     from ripieno.orchestrator.errors import RunFailed
+    from ripieno.orchestrator.models.stored_trials import read_stored_trials
+    from ripieno.orchestrator.replay.run_status import read_status
+    from ripieno.orchestrator.storage.run_folder import RunFolder
+    from ripieno.orchestrator.summary.run_outcome_types import Outcome
+
+    trials = read_stored_trials(RunFolder(folder))
+    best = next((row for row in trials.rows if row.rank == 1), None)
+    if best is None or best.value is None:
+        raise RunFailed(f"no trial of the search {folder.name} has ended with a value. Wait for one, or resume it")
+    found = read_status(folder, verify_models=False)
+    outcome = found.outcome
+    if outcome is None or found.status == "running":
+        ended = sum(row.status != "running" for row in trials.rows)
+        elapsed_s = max(row.ended_s for row in trials.rows)
+        reason = f"the search was {found.status} when it was read"
+        outcome = Outcome(folder.name, folder, "interrupted", {}, 0, ended, "trials", elapsed_s, 1.0, reason=reason)
+    tags = {**outcome.tags, "ripieno.chosen_trial": str(best.trial), "ripieno.chosen": json.dumps(best.config)}
+    return SearchResult(dict(best.config), best.value, trials.table, replace(outcome, tags=tags), is_partial=True)
+
+
+def _read_result(outcome: Outcome) -> SearchResult:
+    from ripieno.orchestrator.errors import RunFailed
+    from ripieno.orchestrator.models.stored_trials import read_stored_trials
     from ripieno.orchestrator.storage.run_folder import RunFolder
 
     if outcome.outcome != "done" or "ripieno.chosen" not in outcome.tags:
         raise RunFailed(f"the search {outcome.run} has no result: {outcome.reason or dict(outcome.rows)}")
-    with pa.OSFile(str(RunFolder(outcome.folder).results / "trials.arrow")) as file:
-        trials = pa.ipc.open_file(file).read_all()
+    trials = read_stored_trials(RunFolder(outcome.folder)).table
     value = trials["value"][int(outcome.tags["ripieno.chosen_trial"])].as_py()
     return SearchResult(json.loads(outcome.tags["ripieno.chosen"]), value, trials, outcome)

@@ -63,11 +63,13 @@ def format_queued_progress(run: SubmittedRun) -> str:
     return f"{run.extent or format_progress(run.done, run.total, run.unit)}{workers}"
 
 
-def render_submitted(run: SubmittedRun, folder: Path, now_s: float) -> RenderableType:
+def render_submitted(
+    run: SubmittedRun, folder: Path, now_s: float, extra_rows: Sequence[tuple[str, str]] = ()
+) -> RenderableType:
     """Render the details of one run. `folder` is its local folder, which may not exist."""
     from ripieno.orchestrator.verbs.spec_summary import describe_stored_spec
 
-    rows = [*list_queue_facts(run, now_s), *describe_stored_spec(run.spec)]
+    rows = [*list_queue_facts(run, now_s), *extra_rows, *describe_stored_spec(run.spec)]
     if run.status in FINISHED_STATUSES:
         return render_finished(run, folder, rows)
     resume_command = [("resume {}", "resume")] if run.status is Status.PAUSED else []

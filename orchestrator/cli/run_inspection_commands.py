@@ -309,13 +309,16 @@ def show(
         _print_queued(queued, state, json)
         return
     from ripieno.orchestrator.cli.queue_status_formatting import list_queue_facts
+    from ripieno.orchestrator.cli.trials_so_far import read_trials_so_far
 
     found = read_status(folder)
     bundled = [
         (f"ripieno {verb} {run}", purpose) for verb, purpose in (("show --why", "decisions"), ("replay", "reproduce"))
     ]
     queue_facts = () if queued is None else list_queue_facts(queued, time.time())
-    print_text_or_json(found, render_run(found, queue_facts, bundled if is_bundle(run) else None), json)
+    so_far = read_trials_so_far(folder, found.spec)
+    text = render_run(found, [*queue_facts, *so_far.describe()], bundled if is_bundle(run) else None)
+    print_text_or_json(so_far.add_to(found), text, json)
 
 
 def _print_decisions(folder: Path, every: bool, json: bool) -> None:
@@ -347,11 +350,15 @@ def _print_advice(folder: Path, json: bool) -> None:
 def _print_queued(run: SubmittedRun, state: Path, json: bool, *, why: bool = False) -> None:
     """Print the controller's record of a run that has not started, or whose files are on another machine."""
     from ripieno.orchestrator.cli.queue_status_formatting import explain_status, render_submitted
+    from ripieno.orchestrator.cli.trials_so_far import fetch_trials_so_far, read_trials_so_far
 
     if why and not json:
         print(explain_status(run))
-    else:
-        print_text_or_json(run, render_submitted(run, state / run.run, time.time()), json)
+        return
+    folder = state / run.run
+    is_elsewhere = is_remote(state) and run.spec.get("search") and run.status != "done"
+    so_far = fetch_trials_so_far(run.run, state) if is_elsewhere else read_trials_so_far(folder, run.spec)
+    print_text_or_json(so_far.add_to(run), render_submitted(run, folder, time.time(), so_far.describe()), json)
 
 
 def ui(

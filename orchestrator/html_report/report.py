@@ -16,12 +16,11 @@ from ripieno.orchestrator.html_report.run_charts_and_metrics import (
     build_run_charts,
     chart_learning,
     collect_details,
-    load_tables,
+    load_run_tables,
     select_headline_metrics,
 )
 from ripieno.orchestrator.replay.run_status import read_status
 from ripieno.orchestrator.result_files.chart_types import Chart
-from ripieno.orchestrator.storage.run_folder import RunFolder
 
 
 def write_report(title: str, summaries: Mapping[Path, str], file: Path, *, compared: bool) -> None:
@@ -46,7 +45,7 @@ def write_report(title: str, summaries: Mapping[Path, str], file: Path, *, compa
             folder.name if len(summaries) > 1 else "",
             f"{run.verb} {run.spec.get('task', '')}".rstrip() + f", {run.status}",
         )
-        tables = load_tables(RunFolder(folder).results) or followed[folder].tables()
+        tables = load_run_tables(run)
         charts = build_run_charts(run, history, tables, with_learning=not compared)
         parts.append(
             ReportSection(heading, text, select_headline_metrics(run, history), charts, collect_details(run, words))

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from math import ceil, nan
 from pathlib import Path
 
 import pyarrow as pa
 import yaml
 
+from ripieno.orchestrator.errors import UnsupportedRelease
 from ripieno.orchestrator.html_report.chart_data import ENTROPY, EVALUATION_PREFIXES, History, Point, split_into_cells
+from ripieno.orchestrator.models.stored_trials import read_stored_trials
+from ripieno.orchestrator.models.trial_table_rows import TRIALS
 from ripieno.orchestrator.replay.run_status import Run
 from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.result_files.chart_types import PALETTE, TIME, Chart, Heatmap, Series
 from ripieno.orchestrator.result_files.timing_charts import chart_rounds
+from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.strategies.worker_metric_aggregation import HOOK_PREFIXES
 from ripieno.orchestrator.summary.late_worker_results import Verdict
 from ripieno.orchestrator.text_formatting import format_duration, rank_metric
@@ -57,6 +63,19 @@ def load_tables(results: Path) -> Mapping[str, pa.Table]:
     """Load the tables that have charts from a run's results folder, by file name."""
     files = [results / name for name in TABLE_CHARTS]
     return {file.name: pa.ipc.open_file(str(file)).read_all() for file in files if file.exists()}
+
+
+def load_run_tables(run: Run) -> Mapping[str, pa.Table]:
+    """Load a run's tables so far. The files of one that has not ended are incomplete, or from before a resume."""
+    files = RunFolder(run.folder)
+    tables: Mapping[str, pa.Table] = {}
+    with suppress(OSError, pa.ArrowInvalid):
+        tables = load_tables(files.results) if run.status in ("done", "failed") else {}
+    if not run.spec.get("search") or TRIALS in tables:
+        return tables
+    with suppress(UnsupportedRelease):
+        return {**tables, TRIALS: replace(read_stored_trials(files), has_results=False).table}
+    return tables
 
 
 def build_run_charts(

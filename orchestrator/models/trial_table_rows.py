@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from array import array
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from ripieno.orchestrator.core.event_and_action_types import Json
@@ -17,6 +19,8 @@ TRIALS = "trials.arrow"
 """File name of the table in the results folder."""
 
 MAX_METRIC_COLUMNS = 1000
+
+Curve = Sequence[tuple[float, float]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +50,7 @@ class TrialRow:
     began_s: float
     ended_s: float
     config: Config
-    points: Sequence[tuple[float, float]]
+    points: Curve
     cause: str = ""
     objectives: Mapping[str, float | None] = field(default_factory=dict)
     on_front: bool = False
@@ -57,8 +61,8 @@ class TrialRow:
     is_infeasible: bool = False
 
 
-def build_trial_table(rows: Sequence[TrialRow]) -> pa.Table:
-    """Build a table with one row per trial.
+def build_trial_table(rows: Sequence[TrialRow], curves: Iterable[Curve] | None = None) -> pa.Table:
+    """Build a table with one row per trial. `curves` take the place of the rows' `points`.
 
     A `config.<name>` column is null for trials without that parameter, and holds JSON strings if its values have mixed
     types. A multi-objective search adds `objective.<name>` and `on_front`, and a function or command adds
@@ -82,14 +86,13 @@ def build_trial_table(rows: Sequence[TrialRow]) -> pa.Table:
         "began_s": pa.array([row.began_s for row in rows], pa.float64()),
         "ended_s": pa.array([row.ended_s for row in rows], pa.float64()),
     }
-    points = pa.list_(pa.struct([("epochs", pa.float64()), ("value", pa.float64())]))
     columns: dict[str, Any] = {
         **plain,
         **{f"objective.{name}": pa.array([row.objectives[name] for row in rows], pa.float64()) for name in objectives},
         **({"on_front": pa.array([row.on_front for row in rows])} if any(row.on_front for row in rows) else {}),
         **{f"config.{name}": _build_column([row.config.get(name) for row in rows]) for name in names},
         **{f"metric.{name}": pa.array([row.metrics.get(name) for row in rows], pa.float64()) for name in metrics},
-        "points": pa.array([[{"epochs": e, "value": v} for e, v in row.points] for row in rows], points),
+        "points": _build_curves((row.points for row in rows) if curves is None else curves),
         "params": pa.array([json.dumps(row.config) for row in rows], pa.string()),
     }
     if any(row.distributions or row.attributes for row in rows):
@@ -99,6 +102,19 @@ def build_trial_table(rows: Sequence[TrialRow]) -> pa.Table:
         columns["optuna"] = [row.optuna for row in rows]
         columns["feasible"] = [not row.is_infeasible for row in rows]
     return pa.table(columns)
+
+
+def _build_curves(curves: Iterable[Curve]) -> Any:
+    import numpy as np
+    import pyarrow as pa
+
+    numbers = array("d")
+    offsets = [0]
+    for curve in curves:
+        numbers.fromlist([*chain.from_iterable(curve)])
+        offsets.append(len(numbers) // 2)
+    points = pa.StructArray.from_arrays([*np.array(numbers).reshape(-1, 2).T], ["epochs", "value"])
+    return pa.ListArray.from_arrays(pa.array(offsets, pa.int32()), points)
 
 
 def _join_json(texts: Mapping[str, str]) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from ripieno.orchestrator.compat.first_release_journal import read_losses
 from ripieno.orchestrator.core.engine_interfaces import Observer
@@ -16,10 +16,6 @@ from ripieno.orchestrator.journal.records import Ended, Record, Resumed
 from ripieno.orchestrator.journal.snapshots import Snapshots
 from ripieno.orchestrator.replay.journal_replay import build_replay_core, load_snapshot, replay_batch
 from ripieno.orchestrator.replay.stored_run_reader import RecordedRun
-from ripieno.orchestrator.verbs.registry import get_verb
-
-if TYPE_CHECKING:
-    import pyarrow as pa
 
 T = TypeVar("T", bound=Observer)
 
@@ -73,10 +69,6 @@ class JournalFollower(Generic[T]):
     def position(self) -> int:
         """Position in the journal of the next record to read."""
         return self._position
-
-    def tables(self) -> Mapping[str, pa.Table]:
-        """Return the result tables so far; see `Verb`."""
-        return get_verb(self._run.spec).tables(self._run.spec, self._core.strategy) if self._replays else {}
 
     def _begin(self) -> None:
         self._core, self.observer = build_replay_core(self._run.spec, self._run.files), self._observe()

@@ -103,6 +103,7 @@ def find_existing_run(spec: Spec, name: str, open_keys: Iterable[str] = ()) -> P
         requested = requested if spec.then else get_verb(spec).resolved(requested)
     except BadInput:  # the runs that it started from may be on another machine, but it keeps copies of its inputs
         has_inputs = False
+    has_inputs = has_inputs and not _read_unfinished_search(stored, spec)
     found = diff_json(_dump_for_comparison(stored), _dump_for_comparison(requested))
     keys = tuple(
         difference.name
@@ -113,6 +114,13 @@ def find_existing_run(spec: Spec, name: str, open_keys: Iterable[str] = ()) -> P
     if keys:
         raise SpecMismatch(name, str(files.path), keys)
     return files.path
+
+
+def _read_unfinished_search(stored: Spec, requested: Spec) -> bool:
+    """Return whether a run took the trials so far of a search, which may have others by now."""
+    if stored.search and stored.search.start_from and requested.search and (name := requested.search.start_from):
+        return name == "last" or stored.search.start_from.startswith(name)
+    return False
 
 
 def _dump_for_comparison(spec: Spec) -> dict[str, Any]:

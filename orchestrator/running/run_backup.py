@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import contextmanager, suppress
 from itertools import chain
-from shutil import rmtree
+from shutil import copy2, rmtree
 from threading import Condition, Thread
 
 import msgspec
@@ -247,7 +247,10 @@ class _Uploader(Backup):
             for name in chain(segments, (name for name in self._list_files() if name.partition("/")[0] not in own)):
                 (pinned / name).parent.mkdir(parents=True, exist_ok=True)
                 try:
-                    os.link(root / name, pinned / name)
+                    if name == self._files.trial_log.name:  # it would grow during its upload
+                        copy2(root / name, pinned / name)
+                    else:
+                        os.link(root / name, pinned / name)
                 except FileNotFoundError:
                     continue
                 except OSError:  # no hard links here: the upload fails and starts over if the file is deleted

@@ -64,6 +64,7 @@ from ripieno.orchestrator.running.run_folder_creation import (
 )
 from ripieno.orchestrator.running.run_storage_handles import OpenRun, open_run
 from ripieno.orchestrator.running.stop_signal import NeverStop, Stop
+from ripieno.orchestrator.running.trial_publishing import publish_trials
 from ripieno.orchestrator.running.whole_run_statistics import TrainingStatistics, load_statistics
 from ripieno.orchestrator.running.worker_log_collection import RunOutput
 from ripieno.orchestrator.running.worker_start import (
@@ -412,6 +413,7 @@ def _drive_core(
     watching = [inbox, *watching]
     with (
         inbox.watch(pool.interrupt),
+        publish_trials(run.spec, run.files, core.strategy) as publishers,
         attach_advisor(run, core.strategy, pool, stop, is_resumed=bool(resumed_on)) as is_stopped_for_advisor,
         ThreadPoolExecutor(1, thread_name_prefix="snapshot") as writer,
         free_checkpoints(run, core) as sweepers,
@@ -425,6 +427,7 @@ def _drive_core(
             run.backup.request()
 
         background = writer.submit if isinstance(pool, RemotePool) else run_now  # other pools' clocks are virtual
+        watching = [*publishers, *watching]
         engine = Engine(
             core, pool, run.journal, run.values, run.snapshots, interval.is_due, watching, on_snapshot, background
         )

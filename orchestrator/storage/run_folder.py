@@ -101,6 +101,11 @@ class RunFolder:
         """Checkpoints written during the run."""
         return self.path / "checkpoints"
 
+    @property
+    def trial_log(self) -> Path:
+        """A search's trials so far; see `trial_log`."""
+        return self.path / "trials.records"
+
     def locate_trial_checkpoint(self, trial: int) -> Path:
         """Return the folder with the last checkpoint that one of a function's best trials reported."""
         return self.path / "trials" / str(trial) / "last_checkpoint"

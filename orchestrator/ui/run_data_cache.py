@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from threading import Lock
 from typing import TYPE_CHECKING, TypeVar
@@ -17,13 +18,14 @@ from ripieno.orchestrator.client.errors import NotSubmitted, Refused
 from ripieno.orchestrator.client.web_ui_calls import UiClient
 from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.html_report.chart_data import History
+from ripieno.orchestrator.html_report.run_charts_and_metrics import load_run_tables
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.stored_statistics import decode_statistics
 from ripieno.orchestrator.progress import WorkerStatus
 from ripieno.orchestrator.progress.progress_statistics import Frame, ProgressTracker
 from ripieno.orchestrator.replay.federated_site_status import SiteTracker
 from ripieno.orchestrator.replay.live_journal_reader import JournalFollower
-from ripieno.orchestrator.replay.run_status import read_status_or_damage
+from ripieno.orchestrator.replay.run_status import Run, read_status_or_damage
 from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import get_start_time_s
@@ -137,18 +139,22 @@ class SharedFollower:
 
         self._follower = JournalFollower(run, observe, (lambda _: observe()) if skips else RunObserver.load)
         self._lock = Lock()
-        self._tables: tuple[int, Mapping[str, pa.Table]] = -1, {}  # by journal position
+        self._tables: tuple[object, Mapping[str, pa.Table]] = None, {}  # with their version
 
     def read_more(self, for_s: float) -> bool:
         """Read more of the journal; see `JournalFollower.read_new_records`."""
         with self._lock:
             return self._follower.read_new_records(for_s)
 
-    def tables(self) -> Mapping[str, pa.Table]:
-        """Return the result tables so far; see `JournalFollower.tables`."""
+    def load_tables(self, run: Run) -> Mapping[str, pa.Table]:
+        """Return the run's tables so far. They are read again only after a change."""
         with self._lock:
-            if self._tables[0] != self._follower.position:
-                self._tables = self._follower.position, self._follower.tables()
+            version: object = self._follower.position
+            with suppress(OSError):
+                status = RunFolder(run.folder).trial_log.stat()
+                version = status.st_mtime_ns, status.st_size
+            if self._tables[0] != version:
+                self._tables = version, load_run_tables(run)
             return self._tables[1]
 
     def read_state(self, read: Callable[[RunObserver], T]) -> T:

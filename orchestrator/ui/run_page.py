@@ -20,7 +20,7 @@ from ripieno.orchestrator.html_report.run_charts_and_metrics import (
     chart_timings,
     chart_workers,
     collect_details,
-    load_tables,
+    load_run_tables,
     select_headline_metrics,
 )
 from ripieno.orchestrator.models.trial_table_rows import TRIALS
@@ -141,15 +141,10 @@ class _RunPage:
 
     @cached_property
     def _tables(self) -> Mapping[str, pa.Table]:
-        """The result tables. The files of a run that has not ended are incomplete, or from before a resume."""
         if self._stored is None:
             return {}
-        with suppress(OSError, pa.ArrowInvalid):
-            if self._run.status in ("done", "failed") and (
-                tables := load_tables(RunFolder(self._stored.folder).results)
-            ):
-                return tables
-        return self._follower.tables()
+        has_ended = self._stored.status in ("done", "failed")
+        return load_run_tables(self._stored) if has_ended else self._follower.load_tables(self._stored)
 
     @cached_property
     def _trials(self) -> Trials | None:

@@ -22,7 +22,6 @@ from ripieno.orchestrator.replay.stored_run_reader import list_stage_folders, re
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.run_folder_creation import describe_this_machine
 from ripieno.orchestrator.spec.top_level_schema import BEHAVIOR
-from ripieno.orchestrator.verbs.search.earlier_search import read_trials
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.trainers import make_deterministic
 from tests.compat.public_surface import invoke
@@ -43,6 +42,7 @@ from tests.compat.stored_releases import (
 )
 from tests.integration.test_search_on_another_machine import change_samplers
 from tests.support.fork_server import get_fork_server
+from tests.support.trial_tables import read_trials
 
 BEHAVIORS = {SECOND: 1, THIRD: 2, FOURTH: 3, FIFTH: 4, SIXTH: 5}
 FINISHED = [(release, name) for release in BEHAVIORS for name in list_runs(release, finished=True)]

@@ -13,10 +13,10 @@ from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.verbs.search.earlier_search import read_trials
 from tests.integration.test_objective_processes import open_pool
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener
 from tests.support.search_objectives import compute_loss, read_notes
+from tests.support.trial_tables import read_trials
 from tests.unit.engine.test_objective_search import describe
 from tests.unit.engine.test_search_run import search_spec
 

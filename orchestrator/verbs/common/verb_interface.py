@@ -20,8 +20,6 @@ from ripieno.orchestrator.verbs.common.run_profile import Processes, RunProfile,
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
-    import pyarrow as pa
-
     from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
     from ripieno.trainers import Context, Tensors
     from ripieno.trainers.dry_run import DryRunPlan
@@ -33,10 +31,6 @@ def _no_results(finished: FinishedRun) -> Results:
 
 def _unchanged(spec: Spec) -> Spec:
     return spec
-
-
-def _no_tables(spec: Spec, strategy: Strategy) -> Mapping[str, pa.Table]:
-    return {}
 
 
 def _no_preparation(spec: Spec) -> Mapping[str, Mapping[str, Json]]:
@@ -105,7 +99,6 @@ class Verb:
         checkpoints: The models to keep on disk during the run, by name.
         detects_stragglers: True if all rounds have one kind of work, so that timings identify stragglers and the time
             saved.
-        tables: The current state of the result tables that are useful before the run is done, by file name.
         resolved: Resolves the spec's external references before it is stored. Raises `BadInput`.
         warnings: The strategy's latest warnings, oldest first.
         children: The source of nested MLflow runs that are logged during the run, if any.
@@ -128,7 +121,6 @@ class Verb:
     preparation: Callable[[Spec], Mapping[str, Mapping[str, Json]]] = _no_preparation
     checkpoints: Callable[[Strategy], Mapping[str, Model]] = _no_checkpoints
     detects_stragglers: bool = False
-    tables: Callable[[Spec, Strategy], Mapping[str, pa.Table]] = _no_tables
     resolved: Callable[[Spec], Spec] = _unchanged
     warnings: Callable[[Strategy], Sequence[str]] = _no_warnings
     children: Callable[[Spec, Strategy], ChildSource | None] = _no_children

@@ -8,11 +8,13 @@ from base64 import b64decode, b64encode
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
+import structlog
 
-from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.errors import BadInput, RipienoError
+from ripieno.orchestrator.models.stored_trials import read_search_spec, read_stored_trials
 from ripieno.orchestrator.models.trial_table_rows import format_config_value
 from ripieno.orchestrator.searching.duplicate_trial_avoidance import Proposals, drop_duplicates, sample_uniform
 from ripieno.orchestrator.searching.given_configurations import complete_config
@@ -24,12 +26,14 @@ from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.searching.trial_score import WORST, to_score
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.search_section import KnownTrial, Search
-from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import find_run
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.verbs.search.constraint_validation import add_constraints
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 CONFIG = "config."
 NEWEST = 275  # trials to keep beside the best; no sampler uses more
@@ -88,9 +92,10 @@ def list_extended_trials(search: Search) -> Sequence[Trial]:
     return _decode_trials(search.inherited_trials) if search.extends else ()
 
 
-def resolve_earlier_search(spec: Spec) -> Spec:
+def resolve_earlier_search(spec: Spec, *, warns: bool = True) -> Spec:
     """Copy the trials of `extends` or `start_from` into the spec, so that the stored run does not depend on them.
 
+    `start_from` stays in the spec only if that search is unfinished, and may thus give other trials later.
     Raises NoSuchRun, SourceMissing or WarmStartInvalid.
     """
     search, state = spec.search, Path(spec.state)
@@ -105,36 +110,38 @@ def resolve_earlier_search(spec: Spec) -> Spec:
         files = RunFolder(find_run(state, run, "search"))
         run = files.run
     key = "extends" if search.extends else "start_from"
-    if not (files.results / "trials.arrow").exists():
-        raise WarmStartInvalid(run, "has no saved trials; use a search that has finished", key)
     try:
-        before, trials = read_trials(files)
-    except (OSError, ValueError, KeyError) as error:  # includes pyarrow and pydantic errors
+        stored = read_stored_trials(files)
+        before = read_search_spec(files).search if stored.table.num_rows else None
+        trials = parse_trials(before, stored.table) if before else []
+    except (OSError, ValueError, KeyError, RipienoError) as error:  # includes pyarrow and pydantic errors
         reason = str(error).partition("\n")[0]
         raise WarmStartInvalid(run, f"has an unreadable trials table: {reason}", key) from None
+    if before is None or all(trial.status is Status.RUNNING for trial in trials):
+        raise WarmStartInvalid(run, "has no saved trials; use a search in which a trial has ended", key)
     if problem := _find_incomparable(before, search):
         raise WarmStartInvalid(run, problem, key)
     update: dict[str, Any] = {"extends": run}
     if not search.extends:
         known = _select_known(run, search, add_constraints(spec, read_space(search.space)[0]), trials)
-        update = {"start_from": None, "known": [*search.known, *known]}
+        update = {"start_from": run if stored.is_partial else None, "known": [*search.known, *known]}
     end_s = max((trial.ended_s for trial in trials), default=0.0)
     for trial in trials:  # on this run's clock, they have just ended
         trial.began_s, trial.ended_s = trial.began_s - end_s, trial.ended_s - end_s
+        if trial.status in (Status.RUNNING, Status.WAITING):
+            trial.status = Status.STOPPED
         trial.cause = redact_credentials(trial.cause)  # a bundle includes it
+    if stored.is_partial and warns:
+        message = f"search.{key}: {run} has not finished, so this search uses its {len(trials):,} trials so far"
+        structlog.get_logger().warning("training_warning", message=message)
     update["inherited_trials"] = b64encode(zlib.compress(msgspec.msgpack.encode(trials))).decode()
     return spec.model_copy(update={"search": search.model_copy(update=update)})
 
 
-def read_trials(files: RunFolder) -> tuple[Search, list[Trial]]:
-    """Read the settings and the trials of a search that has ended. Raises OSError or ValueError."""
-    import pyarrow as pa
-
-    search = read_stored(files.spec).search
-    assert search is not None, "only a search leaves trials"
+def parse_trials(search: Search, table: pa.Table) -> list[Trial]:
+    """Convert a search's table to trials. One that is running has no score."""
     parameters = read_space(search.space)[0].parameters
-    rows = pa.ipc.open_file(str(files.results / "trials.arrow")).read_all().to_pylist()
-    return search, [_parse_trial(row, search, parameters) for row in rows]
+    return [_parse_trial(row, search, parameters) for row in table.to_pylist()]
 
 
 @lru_cache(maxsize=1)
@@ -179,14 +186,14 @@ def _parse_trial(row: Mapping[str, Any], search: Search, parameters: Sequence[Pa
     def split_json(column: str) -> dict[str, str]:
         return {name: json.dumps(value) for name, value in json.loads(row.get(column) or "{}").items()}
 
-    was_running = row["status"] in (Status.RUNNING, Status.WAITING)  # when its search failed
+    is_running = row["status"] == Status.RUNNING
     others = {name.partition(".")[2]: row[name] for name in row if name.startswith(("metric.", "objective."))}
     others = {name: value for name, value in others.items() if value is not None}
-    has_score = row["value"] is not None and not was_running and search.objectives.keys() <= others.keys()
+    has_score = row["value"] is not None and not is_running and search.objectives.keys() <= others.keys()
     return Trial(
         json.loads(row["params"]) if "params" in row else dict(_parse_config(row, parameters)),
         row["began_s"],
-        Status.STOPPED if was_running else Status(row["status"]),
+        Status(row["status"]),
         [(point["epochs"], point["value"]) for point in row["points"]],
         row["epochs"],
         row["seconds"],

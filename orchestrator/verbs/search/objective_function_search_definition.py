@@ -34,7 +34,6 @@ from ripieno.orchestrator.verbs.common.verb_interface import Verb
 from ripieno.orchestrator.verbs.search.earlier_search import build_scope, count_trials, resolve_earlier_search
 from ripieno.orchestrator.verbs.search.objective_function_search_results import (
     RESULT_MODULES,
-    build_objective_tables,
     describe_sweep_seed,
     list_warnings,
     write_objective_results,
@@ -204,7 +203,6 @@ OBJECTIVE_SEARCH = Verb(
     describe=_describe,
     load_inputs=_read_pickle,
     results=write_objective_results,
-    tables=build_objective_tables,
     resolved=resolve_earlier_search,
     children=watch_trials,
     result_modules=RESULT_MODULES,

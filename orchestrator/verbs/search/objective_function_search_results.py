@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.objective_function_trial_requests import SECONDS
 from ripieno.orchestrator.models.trial_table_rows import (
     TRIALS,
     TrialRow,
-    build_trial_table,
 )
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.search_objectives.shared_paths import describe_shared_paths
@@ -36,9 +34,6 @@ from ripieno.orchestrator.verbs.search.trial_settings_and_results import (
     summarize_front,
 )
 
-if TYPE_CHECKING:
-    import pyarrow as pa
-
 RESULT_MODULES = (
     "ripieno.orchestrator.verbs.search.results.tables",
     "matplotlib.figure",
@@ -51,14 +46,6 @@ def list_warnings(strategy: Strategy) -> Sequence[str]:
     assert isinstance(strategy, ObjectiveTrials)
     state = strategy.progress
     return [*state.warnings, state.changed_state] if state.changed_state else state.warnings
-
-
-def build_objective_tables(spec: Spec, strategy: Strategy) -> Mapping[str, pa.Table]:
-    """Return the current trial table."""
-    assert isinstance(strategy, ObjectiveTrials)
-    search = get_search_section(spec)
-    table = build_trial_table(_build_rows(strategy, search.keep))
-    return {TRIALS: table.replace_schema_metadata({"metric": search.metric, "mode": search.direction})}
 
 
 def write_objective_results(finished: FinishedRun) -> Results:
@@ -122,8 +109,16 @@ def describe_sweep_seed(spec: Spec) -> Pairs:
 
 
 def _build_rows(strategy: ObjectiveTrials, keep: int) -> list[TrialRow]:
-    state = strategy.progress
     ranks = {number: rank for rank, number in enumerate(strategy.list_best(keep), start=1)}
+    return build_objective_rows(strategy, strategy.progress.trials, ranks)
+
+
+def build_objective_rows(
+    strategy: ObjectiveTrials, numbers: Iterable[int], ranks: Mapping[int, int] = {}
+) -> list[TrialRow]:
+    """Return the rows of some trials."""
+    state = strategy.progress
+    trials = {number: state.trials[number] for number in numbers}
     return [
         TrialRow(
             trial=number,
@@ -148,7 +143,7 @@ def _build_rows(strategy: ObjectiveTrials, keep: int) -> list[TrialRow]:
             optuna=trial.optuna,
             is_infeasible=trial.is_infeasible,
         )
-        for number, trial in state.trials.items()
+        for number, trial in trials.items()
     ]
 
 

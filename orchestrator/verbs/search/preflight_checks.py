@@ -121,7 +121,7 @@ def check_earlier_search(spec: Spec, search: Search) -> Iterator[Violation]:
         return
     keys = ("search", "extends" if search.extends else "start_from")
     try:
-        scope = build_scope(resolve_earlier_search(spec))
+        scope = build_scope(resolve_earlier_search(spec, warns=False))
         if search.is_optuna or count_trials(search, scope):
             return
         why = (

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from ripieno import behaviors
 from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.models.trial_table_rows import (
-    TRIALS,
     TrialRow,
-    build_trial_table,
     format_config_value,
 )
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
@@ -21,15 +19,10 @@ from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.verbs.search.federated.trial_parameters import build_federated_settings
 from ripieno.orchestrator.verbs.search.preflight_checks import get_trial_defaults
-from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas
 from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrialPlan
-from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import TrialSearch
-from ripieno.orchestrator.verbs.search.strategy.supernet_search import SupernetSearch
 from ripieno.orchestrator.verbs.search.strategy.trial_records import TrialTable
 
 if TYPE_CHECKING:
-    import pyarrow as pa
-
     from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 
 SHOWN_FRONT = 8  # Pareto-optimal trials in the summary; trials.arrow has all
@@ -108,18 +101,6 @@ def build_trial_rows(table: TrialTable, keep: int, plan: TrialPlan) -> Sequence[
         )
         for number, trial in sorted(table.trials.items())
     ]
-
-
-def build_live_tables(spec: Spec, strategy: Strategy) -> Mapping[str, pa.Table]:
-    """Return the current trial table, in the format of `write_trials`."""
-    assert isinstance(strategy, TrialSearch | Autohas | SupernetSearch)
-    search = get_search_section(spec)
-    table = build_trial_table(build_trial_rows(strategy.table, search.keep, build_trial_settings(spec)))
-    return {
-        TRIALS: table.replace_schema_metadata(
-            {"metric": search.metric, "mode": search.direction, "unit": get_unit(spec)}
-        )
-    }
 
 
 def write_trials(finished: FinishedRun, table: TrialTable, rows: Sequence[TrialRow], chosen: int) -> Results:

@@ -55,7 +55,6 @@ from ripieno.orchestrator.verbs.search.supernet_search_definition import (
 )
 from ripieno.orchestrator.verbs.search.trial_settings_and_results import (
     Method,
-    build_live_tables,
     build_trial_rows,
     build_trial_settings,
     format_config,
@@ -384,7 +383,6 @@ SEARCH = Verb(
     describe=_describe,
     load_inputs=lambda spec: locate_start(spec, get_search_section(spec).start),
     results=lambda finished: get_search_method(finished.spec).results(finished),
-    tables=build_live_tables,
     preparation=_build_preparation,
     resolved=lambda spec: resolve_earlier_search(resolve_start(spec)),
     notices=list_federated_notices,

@@ -17,12 +17,12 @@ from ripieno.orchestrator.running.run_folder_creation import build_start_record
 from ripieno.orchestrator.search_objectives.trial_executor import ObjectiveExecutor
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
 from ripieno.orchestrator.workers.search_trial_worker import build_objective_settings
 from tests.support.search_objectives import compute_loss, iterative
+from tests.support.trial_tables import list_rows
 
 SPACE = {"x": {"float": [0, 1]}, "y": {"float": [0, 1]}}
 STARTED = build_start_record(Spec(), "r-test")
@@ -43,7 +43,7 @@ def run(section, seen=lambda core, batch: None):
         stack.callback(executor.close)
         for batch, _ in run_event_loop(core, InlinePool(2, executor.execute, count(0.0, 0.01).__next__)):
             seen(core, batch)
-    return core, get_verb(spec).tables(spec, core.strategy)["trials.arrow"].to_pylist()
+    return core, list_rows(spec, core.strategy)
 
 
 def get_config(row):

@@ -23,7 +23,7 @@ from ripieno.orchestrator.searching.space_parsing import read_space, walk_parame
 from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.orchestrator.spec import Search
 from ripieno.orchestrator.verbs.search.strategy.optuna_objective_study import STATES
-from ripieno.orchestrator.verbs.search.strategy.trial_records import Trial
+from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial
 
 
 def convert_to_study(search: Search, trials: Sequence[Trial], started: datetime, **options: Any) -> optuna.Study:
@@ -35,7 +35,7 @@ def convert_to_study(search: Search, trials: Sequence[Trial], started: datetime,
     for trial in trials:
         known = {SECONDS: trial.seconds, **trial.others}
         value = trial.score if search.direction == "max" else -trial.score
-        state = STATES.get(trial.status, "FAIL").replace("RUNNING", "FAIL")
+        state = STATES.get(Status.STOPPED if trial.status is Status.WAITING else trial.status, "FAIL")
         has_values = trial.score > WORST and state != "FAIL"
         whole_steps = all(float(step).is_integer() for step, _ in trial.points)
         frozen = optuna.trial.create_trial(
@@ -48,7 +48,8 @@ def convert_to_study(search: Search, trials: Sequence[Trial], started: datetime,
             intermediate_values={int(x) if whole_steps else n: y for n, (x, y) in enumerate(trial.points, start=1)},
         )
         frozen.datetime_start = started + timedelta(seconds=trial.began_s)
-        frozen.datetime_complete = started + timedelta(seconds=max(trial.began_s, trial.ended_s))
+        if state != "RUNNING":
+            frozen.datetime_complete = started + timedelta(seconds=max(trial.began_s, trial.ended_s))
         study.add_trial(frozen)
     return study
 
