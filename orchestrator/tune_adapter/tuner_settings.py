@@ -14,7 +14,7 @@ from datetime import datetime, timedelta
 from itertools import islice
 from math import inf
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 from ray import tune
@@ -58,6 +58,11 @@ class Experiment:
     default_mode: str | None
     awaits_replies: bool
     saves_on_request: bool
+
+
+class _Goal(NamedTuple):
+    metrics: list[str]
+    modes: list[str]
 
 
 def refuse(setting: str, fix: str = "Remove it") -> NoReturn:
@@ -180,21 +185,32 @@ def _choose_stopper(stop: Any) -> Any:
 
 
 def _find_modes(settings: Any, scheduler: Any, searcher: Any) -> dict[str, str]:
-    """Return the mode of each metric that is optimized."""
-    found: dict[str, Any] = {}
-    for key in ("metric", "mode"):
-        places = (getattr(searcher, key, None), getattr(scheduler, f"_{key}", None), getattr(settings, key))
-        given = [[value] if isinstance(value, str) else list(value) for value in places if value]
-        if len({values[0] for values in given}) > 1:
-            names = " and ".join(dict.fromkeys(values[0] for values in given))
-            refuse(f"both {names} as the {key} of TuneConfig, scheduler and search_alg", "Set it in one place")
-        found[key] = given[0] if given else None
-    if found["mode"] is None:
+    """Return the mode of each metric that ranks the trials: that of `TuneConfig`, the searcher or the scheduler."""
+    configured, searched, scheduled = (
+        _read_goal(*place) for place in ((settings, ""), (searcher, ""), (scheduler, "_"))
+    )
+    for key, ours, theirs in zip(("metric", "mode"), configured, scheduled, strict=True):
+        if ours and theirs and ours[0] != theirs[0]:
+            raise BadInput(f"the {key} is {ours[0]} in TuneConfig, but {theirs[0]} in the scheduler. Set only one.")
+    goals = [configured, searched, scheduled]
+    if len(searched.metrics) > 1:
+        if any(ours and ours[:1] != theirs[:1] for ours, theirs in zip(configured, searched, strict=True)):
+            refuse("a metric or mode in TuneConfig that is not the first of a search_alg with several")
+        goals = [searched, configured, scheduled]
+    metrics = next((goal.metrics for goal in goals if goal.metrics), [DEFAULT_METRIC])
+    if scheduled.metrics[:1] not in ([], metrics[:1]) and not (scheduled.modes or configured.modes):
+        raise BadInput(f"the scheduler has its own metric, {scheduled.metrics[0]}, but no mode. Give it one.")
+    modes = next((goal.modes for goal in goals if goal.modes and goal.metrics[:1] in ([], metrics[:1])), None)
+    if modes is None:
         return {}
-    metrics = found["metric"] or [DEFAULT_METRIC]
-    if len(metrics) != len(found["mode"]) or not {*found["mode"]} <= {"min", "max"}:
-        raise BadInput(f"mode is {', '.join(found['mode'])}, but must be min or max for each metric.")
-    return dict(zip(metrics, found["mode"], strict=True))
+    if len(metrics) != len(modes) or not {*modes} <= {"min", "max"}:
+        raise BadInput(f"mode is {', '.join(modes)}, but must be min or max for each metric.")
+    return dict(zip(metrics, modes, strict=True))
+
+
+def _read_goal(owner: Any, prefix: str) -> _Goal:
+    values = (getattr(owner, prefix + key, None) or [] for key in ("metric", "mode"))
+    return _Goal(*([value] if isinstance(value, str) else list(value) for value in values))
 
 
 def _set_properties(
