@@ -25,6 +25,7 @@ def merge(
     loss: Callable[[Any, Any], Tensor] | None = None,
     metrics: Mapping[str, Callable[[Any, Any], Any]] | None = None,
     ray_address: str | None = None,
+    so_far: bool = False,
     **options: Any,
 ) -> Outcome:
     """Merge trained models in a `merge` run, without a Task class. The functions and the data are pickled for it.
@@ -42,6 +43,7 @@ def merge(
             squared error.
         metrics: More such functions by name. Each returns its mean over the batch.
         ray_address: As for `ripieno.run`.
+        so_far: Accept a search that has not finished, and take its best trials at this moment.
         **options: Other keys of the `merge` section, such as `registered_as`, `weights_in`, `workers` (default: 1) and
             `method` (default: an ensemble with `weights: auto`), and top-level keys of a spec. The MLflow server,
             registry and experiment default to those of the first tracked source.
@@ -88,7 +90,7 @@ def merge(
         raise BadInput(f"top is {top!r}, but must be a positive integer.")
     shared = {key: options.pop(key) for key in Spec.model_fields if key in options and key not in ("task", "merge")}
     state = require_path("state", shared.get("state", STATE))
-    found = ScriptSources(model, state, options.get("weights_in"))
+    found = ScriptSources(model, state, options.get("weights_in"), so_far)
     for source in sources if isinstance(sources, list | tuple) else [sources]:
         found.add(source, top)
     if top is not None and not found.searches:
@@ -100,6 +102,8 @@ def merge(
     data = {"validation": validation} | {split: given for split, given in optional.items() if given is not None}
     functions = TaskFunctions(model, found.originals, find_collate(data), loss, dict(metrics or {}))
     section = {"workers": 1, "method": {"ensemble": {"weights": "auto"}}, **options, "sources": found.entries}
+    if so_far:
+        section["so_far"] = so_far
     if found.entries and all(isinstance(entry, Mapping) and "model" in entry for entry in found.entries):
         section["model"] = found.entries[0]["model"]  # for a dry run on a node that cannot read the sources
     with store_task(state, functions, data) as task, delegate(Call(PYTHON_MERGE)):

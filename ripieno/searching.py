@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from ripieno.orchestrator.search_objectives.advisor_handover import Handover
     from ripieno.orchestrator.summary.run_outcome_types import Outcome
 
+_CHECKPOINT_TAG = "ripieno.chosen_checkpoint"
+
 
 @dataclass(frozen=True, slots=True)
 class SearchResult:
@@ -77,10 +79,20 @@ class SearchResult:
 
     @property
     def best_checkpoint(self) -> Path | None:
-        """The folder with the last checkpoint that the best trial reported in this run, if any."""
+        """The folder with the last checkpoint that the best trial reported in this run, if any.
+
+        For a partial result, it is a copy that must not be modified.
+
+        Raises:
+            BadInput: The search has freed the checkpoint since this result was loaded. Load it again.
+        """
+        from ripieno.orchestrator.models.trial_checkpoints import copy_checkpoint
         from ripieno.orchestrator.storage.run_folder import RunFolder
 
-        folder = RunFolder(self.outcome.folder).locate_trial_checkpoint(int(self.outcome.tags["ripieno.chosen_trial"]))
+        files = RunFolder(self.outcome.folder)
+        if ref := self.outcome.tags.get(_CHECKPOINT_TAG):
+            return copy_checkpoint(files, ref)
+        folder = files.locate_trial_checkpoint(int(self.outcome.tags["ripieno.chosen_trial"]))
         return folder if folder.is_dir() else None
 
     @property
@@ -299,6 +311,8 @@ def _read_partial_result(folder: Path) -> SearchResult:
         reason = f"the search was {found.status} when it was read"
         outcome = Outcome(folder.name, folder, "interrupted", {}, 0, ended, "trials", elapsed_s, 1.0, reason=reason)
     tags = {**outcome.tags, "ripieno.chosen_trial": str(best.trial), "ripieno.chosen": json.dumps(best.config)}
+    if not trials.has_results and isinstance(ref := trials.log.saved.get(best.trial), str):
+        tags[_CHECKPOINT_TAG] = ref
     return SearchResult(dict(best.config), best.value, trials.table, replace(outcome, tags=tags), is_partial=True)
 
 

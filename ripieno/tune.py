@@ -9,7 +9,7 @@ import random
 import sys
 import warnings
 from collections.abc import Callable, Mapping
-from dataclasses import fields
+from dataclasses import fields, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,12 +26,12 @@ from ripieno.orchestrator.running.advisor_attachment import load_advisor, restor
 from ripieno.orchestrator.running.script_call_identity import identify_by
 from ripieno.orchestrator.running.script_calls import describe_call
 from ripieno.orchestrator.running.script_workers import choose_workers
+from ripieno.orchestrator.running.stored_tune_results import read_analysis
 from ripieno.orchestrator.running.tune_tracking import adopt_logger, find_logger, nest_logged_trials
 from ripieno.orchestrator.search_objectives.advisor_handover import Handover
 from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes
 from ripieno.orchestrator.storage.run_lookup import LAST, find_run
 from ripieno.orchestrator.tune_adapter.param_space import ParamSpace
-from ripieno.orchestrator.tune_adapter.result_analysis import TrialAnalysis
 from ripieno.orchestrator.tune_adapter.trial_objective import TuneObjective
 from ripieno.orchestrator.tune_adapter.trial_parameters import TrialParameters, load_arguments
 from ripieno.orchestrator.tune_adapter.tune_advisor import TuneAdvisor
@@ -97,7 +97,7 @@ class Tuner:
         return ray.tune.ResultGrid(self._run())
 
     def get_results(self) -> ray.tune.ResultGrid:
-        """Read the results so far, without running anything.
+        """Read the results so far, without running or importing the search's code. Warn if it has not finished.
 
         Returns:
             Tune's own result grid.
@@ -188,7 +188,7 @@ class Tuner:
             trials = advisor.lifecycle.trials
             if advisor.failure or trials.live or all(trial.status == "ERROR" for trial in trials.all):
                 raise
-        analysis = TrialAnalysis(advisor)
+        analysis = advisor.analyze()
         _warn_of_problems(advisor, analysis)
         return analysis
 
@@ -232,7 +232,7 @@ class Tuner:
             print(f"interrupted; continue with Tuner.restore({str(self._folder)!r}, trainable)", file=sys.stderr)
         elif self._run_config.verbose != 0:
             print(f"trials {dict(outcome.rows)['trials']}; in {outcome.folder}", file=sys.stderr)
-        analysis = TrialAnalysis(advisor)
+        analysis = advisor.analyze()
         _warn_of_problems(advisor, analysis)
         return analysis
 
@@ -286,10 +286,9 @@ def run(run_or_experiment: Callable[..., Any], **options: Any) -> ray.tune.Exper
     trainable = run_or_experiment
     if (resources := options.pop("resources_per_trial", None)) and callable(trainable):
         trainable = ray.tune.with_resources(trainable, resources)
-    for old, new in _OLD_CHECKPOINT_OPTIONS.items():
-        if old in options:
-            options[new] = options.pop(old)
-    options["checkpoint_config"] = options.get("checkpoint_config") or take(ray.tune.CheckpointConfig)
+    given = options.get("checkpoint_config") or take(ray.tune.CheckpointConfig)
+    checkpoints = ray.tune.CheckpointConfig(**given) if isinstance(given, dict) else given
+    options["checkpoint_config"] = replace(checkpoints, **_take_old_checkpoint_options(options))
     options["failure_config"] = take(ray.tune.FailureConfig)
     raises = options.pop("raise_on_failed_trial", True)
     tuner = Tuner(
@@ -342,6 +341,17 @@ def __getattr__(name: str) -> Any:
     return getattr(ray.tune, name)
 
 
+def _take_old_checkpoint_options(options: dict[str, Any]) -> dict[str, Any]:
+    """Remove the older arguments of `tune.run`, and return the fields of `CheckpointConfig` that they set."""
+    changes = {new: value for old, new in _OLD_CHECKPOINT_OPTIONS.items() if (value := options.pop(old, None))}
+    if score := options.pop("checkpoint_score_attr", None):
+        if not isinstance(score, str):
+            raise BadInput(f"checkpoint_score_attr is {score!r:.80}, but must be a name such as acc or min-loss.")
+        changes["checkpoint_score_attribute"] = score.removeprefix("min-")
+        changes["checkpoint_score_order"] = "min" if score.startswith("min-") else "max"
+    return changes
+
+
 def _find_cluster() -> str | None:
     return choose_location(describe_call(PYTHON_TUNE)).cluster.value
 
@@ -372,15 +382,17 @@ def _load_analysis(experiment: Path) -> ray.tune.ExperimentAnalysis:
     if (folder := _find_run(experiment)) is None:
         result = searching.SearchResult.load("last", state=experiment)
         return stored_tune_experiments.analyze(result.outcome.folder, result.trials.to_pylist())
-    advisor = load_advisor(folder)
-    restore_advisor(advisor, folder)
-    return TrialAnalysis(advisor)
+    return read_analysis(folder)
 
 
 def _warn_of_problems(advisor: TuneAdvisor, analysis: ray.tune.ExperimentAnalysis) -> None:
     if failed := [trial for trial in analysis.trials if trial.status == "ERROR"]:
         cause = str(failed[0].get_error()).strip().rpartition("\n")[2]
         warnings.warn(f"{len(failed)} trials failed; the first with {cause}", stacklevel=5)
+    metric = advisor.lifecycle.user.scheduler.metric
+    reported = [trial.metric_analysis for trial in analysis.trials if trial.metric_analysis]
+    if isinstance(metric, str) and reported and not any(metric in metrics for metrics in reported):
+        warnings.warn(f"no trial reported {metric}, the scheduler's metric, so it could not use it", stacklevel=5)
     is_pbt = isinstance(advisor.lifecycle.user.scheduler, ray.tune.schedulers.PopulationBasedTraining)
     if is_pbt and not any(trial.checkpoint for trial in analysis.trials):
         warnings.warn("no trial reported a checkpoint, so PopulationBasedTraining changed nothing", stacklevel=5)

@@ -12,6 +12,8 @@ from typing import Any
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
+from ripieno.orchestrator.errors import RipienoError
+from ripieno.orchestrator.models.stored_trials import read_stored_trials
 from ripieno.orchestrator.replay.parent_runs import UNKNOWN, explain_unfinished, explain_unreadable
 from ripieno.orchestrator.spec.run_references import AFTER, RunReference, list_references, rename_runs
 from ripieno.orchestrator.storage.run_folder import STAGE_NAME_PATTERN, RunFolder
@@ -104,6 +106,12 @@ def _must_wait(reference: RunReference, parent: Entry, folder: Path, *, is_submi
         )
     if is_explicit and parent.run != reference.run:
         raise Refused(f"{reference} names a stage; wait for its whole chain, {parent.run}, instead")
+    if reference.so_far and parent.status is not Status.DONE:
+        if parent.attachment is None and not folder.exists():
+            raise Refused(
+                f"{reference} has not started, so it has no trials so far; remove merge.so_far to wait for it"
+            )
+        return False
     if is_submitted or parent.status is Status.DONE:
         return True
     if not is_explicit and _is_usable_now(reference, parent, RunFolder(folder)):
@@ -131,7 +139,13 @@ def _is_usable_now(reference: RunReference, parent: Entry, files: RunFolder) -> 
         return False
     if reference.prefix == "search:":
         return any(files.models.glob("*"))
-    return (files.results / "trials.arrow" if reference.verb == "search" else files.model).exists()
+    if reference.verb != "search":
+        return files.model.exists()
+    with suppress(OSError, RipienoError):
+        trials = read_stored_trials(files)
+        is_abandoned = parent.status is not Status.PAUSED
+        return trials.has_results or (is_abandoned and any(row.status != "running" for row in trials.rows))
+    return False
 
 
 def _find_previous(queue: Queue, user: str, run: str, verb: str) -> str:

@@ -113,7 +113,15 @@ def find_merge_inputs(spec: Spec) -> MergeInputs:
     if merge.weights_in and not models.problems and not any(named.found.extraction for named in models.all):
         why = "has no effect, because each source is a single model. Remove it."
         models.problems.append(reject(("merge", "weights_in"), why, SOURCES))
+    if merge.so_far and not models.problems and not any(map(_may_be_search, (*merge.sources, merge.base or ""))):
+        why = "has no effect, because no source is a search. Remove it."
+        models.problems.append(reject(("merge", "so_far"), why, SOURCES))
     return models
+
+
+def _may_be_search(source: str | SourceFile) -> bool:
+    """Return whether a source names a search, or is a model that was taken from a run."""
+    return source.startswith("search:") if isinstance(source, str) else bool(source.run) or _may_be_search(source.path)
 
 
 def validate_merge_inputs(spec: Spec, task: Task | None) -> Iterator[Violation]:
@@ -221,7 +229,8 @@ def _find_source(spec: Spec, keys: Keys, declared: str | SourceFile, problems: l
     state = Path(spec.state).resolve()
     try:
         uris = spec.tracking_uri(state), spec.tracking.registry_uri
-        models = find_models(source, state, *uris, for_merge=True, weights_in=_get_section(spec).weights_in)
+        merge = _get_section(spec)
+        models = find_models(source, state, *uris, for_merge=True, weights_in=merge.weights_in, so_far=merge.so_far)
     except SourceMissing as error:
         problems.append(reject(keys, f"{str(error).rstrip('.')}."))
         return ()

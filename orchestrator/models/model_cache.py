@@ -1,19 +1,18 @@
-"""The user's folder of downloaded and converted models."""
+"""Extraction and download of models into the user's cache folder."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
-from hashlib import sha256
 from itertools import islice
 from pathlib import Path
-from tempfile import NamedTemporaryFile, gettempdir
+from tempfile import NamedTemporaryFile
 
 import msgspec
 import torch
 from safetensors import safe_open
 from safetensors.torch import save_file
 
+from ripieno.orchestrator.models.cache_folder import hash_values, open_cache
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.trainers.merging.errors import SourceInvalid
 from ripieno.trainers.merging.io.checkpoint_layouts import choose_weights, list_weights
@@ -38,15 +37,6 @@ class Extraction(msgspec.Struct, frozen=True):
     passed_over: tuple[str, ...] = ()
 
 
-def open_cache() -> Path:
-    """Return the folder, creating it if needed. Raises PermissionError if it is another user's."""
-    folder = Path(gettempdir()) / f"ripieno-fetched-{os.getuid()}"
-    folder.mkdir(mode=0o700, exist_ok=True)
-    if folder.stat().st_uid != os.getuid():
-        raise PermissionError(f"{folder} belongs to another user")
-    return folder
-
-
 def extract_weights(name: str, checkpoint: Path, pattern: str | None, *, for_merge: bool) -> tuple[Path, Extraction]:
     """Return a path from which `open_source` reads the result of `choose_weights`. Raises SourceInvalid or OSError."""
     checkpoint = checkpoint.resolve()
@@ -55,7 +45,7 @@ def extract_weights(name: str, checkpoint: Path, pattern: str | None, *, for_mer
         raise SourceInvalid(name, f"{checkpoint} has more than {MAX_FILES:,} files; name the checkpoint inside it")
     files = [path for path in (checkpoint, *contents) if path.is_file()]
     versions = [(str(file), file.stat().st_size, file.stat().st_ctime_ns) for file in files]
-    cached = open_cache() / f"{_hash_values([str(checkpoint), pattern, *versions])}.safetensors"
+    cached = open_cache() / f"{hash_values([str(checkpoint), pattern, *versions])}.safetensors"
     if cached.exists():
         with safe_open(cached, "pt") as stored_file:
             return cached, msgspec.json.decode(stored_file.metadata()[EXTRACTION], type=Extraction)
@@ -81,7 +71,7 @@ def extract_weights(name: str, checkpoint: Path, pattern: str | None, *, for_mer
 def download_folder(uri: str, version: int) -> Path:
     """Return a copy of a folder in an object store. A new `version` downloads it again."""
     storage = Storage(uri)
-    folder = open_cache() / _hash_values([uri, version])
+    folder = open_cache() / hash_values([uri, version])
     for name in storage.list_sizes():
         file = folder / name
         if file.exists():
@@ -91,7 +81,3 @@ def download_folder(uri: str, version: int) -> Path:
             part.writelines(storage.read_pieces(name, PIECE_BYTES))
         Path(part.name).replace(file)
     return folder
-
-
-def _hash_values(values: Iterable[object]) -> str:
-    return sha256(repr([*values]).encode()).hexdigest()

@@ -14,9 +14,11 @@ import msgspec
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.models.model_cache import Extraction, extract_weights, open_cache
+from ripieno.orchestrator.models.cache_folder import hash_values, open_cache
+from ripieno.orchestrator.models.model_cache import Extraction, extract_weights
+from ripieno.orchestrator.models.stored_trials import read_search_spec, read_stored_trials
 from ripieno.orchestrator.models.trial_arguments import Selection
-from ripieno.orchestrator.models.trial_checkpoints import find_search, list_best_trials
+from ripieno.orchestrator.models.trial_checkpoints import SO_FAR_FIX, find_search, list_best_trials
 from ripieno.orchestrator.models.trial_labels import mark_labels, read_options
 from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 from ripieno.orchestrator.storage.mlflow_uris import REGISTRY_VARIABLE, SQLITE, choose_registry, is_missing_database
@@ -47,6 +49,7 @@ FORMS = (
 )
 REGISTERED = re.compile(r"models:/[^/@]+(@[^/@]+|/[0-9]+|/latest)")
 MLFLOW_QUERIES = "ripieno.orchestrator.tracking.mlflow_queries"
+TRIAL_EXPORT = "ripieno.orchestrator.running.trial_model_export"
 FETCH_TIMEOUT_S = 600.0
 SEARCH_REFERENCE = re.compile(r"(?P<run>((?!/[a-z]+:).)+)(/top:(?P<top>[1-9][0-9]*))?")
 
@@ -97,6 +100,7 @@ def find_models(
     with_base: bool = True,
     for_merge: bool = False,
     weights_in: str | None = None,
+    so_far: bool = False,
 ) -> Sequence[FoundModel]:
     """Resolve a reference to one model, or to a search's best kept models.
 
@@ -106,7 +110,7 @@ def find_models(
         registry_uri: The model registry's URI. By default MLflow's rules choose it.
         with_base: False returns a run's adapter file as it is, instead of a copy that includes its base model.
         for_merge: The caller applies `FoundModel.config` and offers `weights_in`. Others are refused such trials.
-        weights_in: See `merge.weights_in`.
+        weights_in, so_far: See those keys of `merge`.
     Raises:
         SourceMissing: The reference is invalid, or its model does not exist yet.
     """
@@ -126,7 +130,7 @@ def find_models(
         _require_unmodified(source, files, files.model)
         return [_read_metadata(source, files.model, files.run, with_base)]
     if kind == "search":
-        return _find_trial_models(source, state, rest, weights_in, for_merge=for_merge)
+        return _find_trial_models(source, state, rest, weights_in, for_merge=for_merge, so_far=so_far)
     if kind == "start":
         return find_models(
             _read_start(source, _find_run_folder(source, state, rest)), state, tracking_uri, registry_uri
@@ -218,7 +222,7 @@ def _read_start(source: str, files: RunFolder) -> str:
 
 
 def _find_trial_models(
-    source: str, state: Path, rest: str, weights_in: str | None, *, for_merge: bool
+    source: str, state: Path, rest: str, weights_in: str | None, *, for_merge: bool, so_far: bool
 ) -> Sequence[FoundModel]:
     match = SEARCH_REFERENCE.fullmatch(rest)
     if match is None:
@@ -229,9 +233,9 @@ def _find_trial_models(
         raise SourceMissing(source, f"cannot be found: {error}") from error
     run = files.run if files.state.resolve() == state.resolve() else str(files.path)
     top = int(match["top"]) if match["top"] else None
-    if not files.models.is_dir() and read_stored(files.spec).searches_objective:
+    if not files.models.is_dir() and read_search_spec(files).searches_objective:
         try:
-            trials = list_best_trials(files, top)
+            trials = list_best_trials(files, top, so_far=so_far)
             options = read_options(files)
         except (BadInput, OSError) as error:
             raise SourceMissing(source, f"cannot be used: {error}") from error
@@ -248,14 +252,38 @@ def _find_trial_models(
             )
             for trial in trials
         ]
-    models = sorted(files.models.glob("*-trial-*"), key=lambda model: (model.name.index("-"), model.name))
-    if not models:
-        raise SourceMissing(source, "has no saved trial models; use a search that has finished")
+    if so_far and (copies := _export_best_so_far(source, files, top)):
+        return [_read_metadata(f"{files.run}/{model.stem}", model, run) for model in copies]
+    if not (models := _list_trial_models(files.models)):
+        fix = (
+            f"if it is an unfinished search, {SO_FAR_FIX}"
+            if for_merge and not so_far
+            else "use a search that has finished"
+        )
+        raise SourceMissing(source, f"has no saved trial models; {fix}")
     best = models[:top]
     for model in best:
         for file in (model / RESIDUAL, model / CHANGES) if model.is_dir() else (model,):
             _require_unmodified(source, files, file)
     return [_read_metadata(f"{files.run}/{model.stem}", model, run) for model in best]
+
+
+def _list_trial_models(folder: Path) -> list[Path]:
+    return sorted(folder.glob("*-trial-*"), key=lambda model: (model.name.index("-"), model.name))
+
+
+def _export_best_so_far(source: str, files: RunFolder, top: int | None) -> list[Path]:
+    """Return cached model files of the best trials of a Task's search, or none if it has written its own."""
+    stored = read_stored_trials(files)
+    if stored.has_results or not stored.is_partial:
+        return []
+    if not (best := stored.log.ranking[:top]):
+        raise SourceMissing(source, f"has no trial with weights yet; see `ripieno show {files.run}`")
+    if files.path.stat().st_uid != os.getuid():  # its task would run as this user
+        raise SourceMissing(source, "is another user's unfinished search over a Task; wait until it has finished")
+    folder = str(files.path.resolve())
+    name = hash_values([folder, files.spec.stat().st_mtime_ns, *(stored.log.saved[trial] for trial in best)])
+    return _list_trial_models(_create_cached(source, name, "read", TRIAL_EXPORT, folder, str(len(best))))
 
 
 def _require_unmodified(source: str, files: RunFolder, file: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -12,15 +13,25 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.journal.reader import JournalReader
+from ripieno.orchestrator.models.cache_folder import hash_values, open_cache
+from ripieno.orchestrator.models.stored_trials import StoredTrials, read_search_spec, read_stored_trials
 from ripieno.orchestrator.search_objectives.tune_session import format_trial_id
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.stored_spec_loading import read_stored
-from ripieno.orchestrator.storage.object_labels import decode_label
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_command_checkpoints
 from ripieno.orchestrator.storage.run_lookup import LAST, NoSuchRun, find_run
-from ripieno.orchestrator.storage.tune_trial_index import INDEX_FILE, TrialIndex
+from ripieno.orchestrator.storage.tune_records import TuneExperimentRecord, TuneTrialRecord, decode_config, load_record
 from ripieno.orchestrator.storage.uris import is_object_store, join_uri
+from ripieno.orchestrator.tensor_store.saved_checkpoints import CheckpointReplaced, copy_saved_checkpoint
+
+ATTEMPTS = 5
+RETRY_S = 0.2
+OLD_TUNE_INDEX = "tune_trials.json"
+"""The list of ended trials that release 690679b0 wrote at the end of a Tune experiment."""
+
+SO_FAR_FIX = "wait for it, resume it, or set merge.so_far (so_far=True in Python) to merge its best trials so far"
 
 
 class TrialCheckpoint(NamedTuple):
@@ -84,29 +95,64 @@ def _follow_link(link: Path) -> RunFolder:
     return files
 
 
-def list_best_trials(files: RunFolder, top: int | None) -> list[TrialCheckpoint]:
+def list_best_trials(files: RunFolder, top: int | None, *, so_far: bool = False) -> list[TrialCheckpoint]:
     """Return the `top` trials, best first. The default is `search.keep`, or all if the search has no metric.
 
+    Args:
+        so_far: Accept an unfinished search. If it frees a checkpoint meanwhile, its trials are read again.
+
     Raises:
-        BadInput: The search has not finished, or cannot tell that many best trials.
+        BadInput: The search has not finished, cannot tell that many best trials, or keeps replacing them.
     """
-    spec = read_stored(files.spec)
+    for _ in range(ATTEMPTS - 1):
+        with suppress(CheckpointReplaced):
+            return _list_best_once(files, top, so_far=so_far)
+        time.sleep(RETRY_S)
+    return _list_best_once(files, top, so_far=so_far)
+
+
+def copy_checkpoint(files: RunFolder, ref: str) -> Path:
+    """Return a cached copy of a checkpoint that an unfinished search may free. Raises CheckpointReplaced."""
+    journal_id = JournalReader(files.journal, files.run).read_journal_id()
+    copy = open_cache() / hash_values([files.path.resolve(), journal_id, ref])
+    return copy if copy.is_dir() else copy_saved_checkpoint(read_search_spec(files).storage, files, ref, copy)
+
+
+def _list_best_once(files: RunFolder, top: int | None, *, so_far: bool) -> list[TrialCheckpoint]:
+    spec = read_search_spec(files)
     assert spec.search is not None
+    stored = read_stored_trials(files)
     is_tune = spec.search.advisor == "tune"
-    listing = files.path / INDEX_FILE if is_tune else files.results / "trials.arrow"
-    if not listing.is_file():
-        raise BadInput(f"the search {files.run} has not finished; wait for it, or resume it")
-    trials = _read_index(files, listing, spec.search, top) if is_tune else _read_table(files, listing, spec, top)
+    if stored.is_partial and not (so_far or stored.has_results):
+        raise BadInput(f"the search {files.run} has not finished; {SO_FAR_FIX}")
+    trials = _rank_tune_trials(stored, spec.search, top) if is_tune else _rank_rows(stored, spec, top)
     if not trials:
-        raise BadInput(f"no trial of the search {files.run} has a result; see `ripieno show {files.run}`")
+        raise BadInput(f"no trial of the search {files.run} has ended with a result; see `ripieno show {files.run}`")
     return trials
 
 
-def _read_index(files: RunFolder, file: Path, search: Search, top: int | None) -> list[TrialCheckpoint]:
+def _read_tune_records(stored: StoredTrials) -> tuple[bool, list[TuneTrialRecord]]:
+    """Return whether an experiment has a metric, and the trials that ended without an error."""
+    if (file := stored.files.path / OLD_TUNE_INDEX).is_file():
+        index = json.loads(file.read_bytes())
+        old = [{**trial, "status": "TERMINATED", "folder": trial["checkpoint"]} for trial in index["trials"]]
+        return index["has_metric"], msgspec.convert(old, list[TuneTrialRecord])
+    log = stored.log
+    if not log.experiment:
+        raise BadInput(
+            f"the search {stored.files.run} has not published its trials; resume it, or pass a list of its results to "
+            "ripieno.merge"
+        )
+    records = (load_record(log.tune[trial_id], TuneTrialRecord) for trial_id in sorted(log.tune, key=int))
+    ended = [record for record in records if record.status == "TERMINATED"]
+    return bool(load_record(log.experiment, TuneExperimentRecord).metrics), ended
+
+
+def _rank_tune_trials(stored: StoredTrials, search: Search, top: int | None) -> list[TrialCheckpoint]:
     """Rank Tune trials by their last results, as `get_best_result` does."""
-    index = msgspec.convert(json.loads(file.read_bytes(), object_hook=decode_label), TrialIndex)
-    trials = index.trials
-    if index.has_metric:
+    files = stored.files
+    has_metric, trials = _read_tune_records(stored)
+    if has_metric:
         trials = [trial for trial in trials if trial.value is not None]
         trials.sort(key=lambda trial: trial.value or 0.0, reverse=search.direction == "max")
         trials = trials[: top or search.keep]
@@ -115,19 +161,18 @@ def _read_index(files: RunFolder, file: Path, search: Search, top: int | None) -
     found = []
     for rank, trial in enumerate(trials, start=1):
         label = f"earlier-{trial.trial_id}" if trial.number is None else f"trial-{trial.number}"
-        folder = files.state / trial.checkpoint
+        folder = files.state / (trial.latest.path if trial.latest else trial.folder or "")
         if not folder.is_dir() and trial.number is not None:
-            folder = files.locate_trial_checkpoint(trial.number)
-        found.append(TrialCheckpoint(f"{files.run}/{rank}-{label}", folder, trial.config, trial.trial_id))
+            folder = _locate_reported(stored, trial.number)
+        config = decode_config(trial.last_result.get("config", trial.config))
+        found.append(TrialCheckpoint(f"{files.run}/{rank}-{label}", folder, config, trial.trial_id))
     return found
 
 
-def _read_table(files: RunFolder, file: Path, spec: Spec, top: int | None) -> list[TrialCheckpoint]:
-    import pyarrow as pa
-
+def _rank_rows(stored: StoredTrials, spec: Spec, top: int | None) -> list[TrialCheckpoint]:
     assert spec.search is not None
-    with pa.OSFile(str(file)) as stream:
-        rows = pa.ipc.open_file(stream).read_all().to_pylist()
+    files = stored.files
+    rows = [row for row in stored.table.drop_columns("points").to_pylist() if row["status"] != "running"]
     usable = [row for row in rows if row["value"] is not None and row.get("feasible", True)]
     kept = sorted((row for row in rows if row["rank"]), key=lambda row: row["rank"])
     if not spec.search.has_metric or (spec.search.metric == "training_iteration" and kept and _is_from_tune(kept[0])):
@@ -142,7 +187,7 @@ def _read_table(files: RunFolder, file: Path, spec: Spec, top: int | None) -> li
     return [
         TrialCheckpoint(
             f"{files.run}/{rank}-trial-{row['trial']}",
-            _locate_checkpoint(files, spec, row["trial"], file.stat().st_mtime_ns),
+            _locate_checkpoint(stored, spec, row["trial"], hash(row["ended_s"])),
             _read_config(files, row),
             format_trial_id(row["trial"]),
         )
@@ -171,9 +216,17 @@ def _refuse_unranked(files: RunFolder, top: int) -> BadInput:
     )
 
 
-def _locate_checkpoint(files: RunFolder, spec: Spec, trial: int, version: int) -> Path:
+def _locate_reported(stored: StoredTrials, trial: int) -> Path:
+    """Return the folder of a trial's last reported checkpoint, which is missing if it has none."""
+    if not stored.has_results and (ref := stored.log.saved.get(trial)):
+        return copy_checkpoint(stored.files, ref)
+    return stored.files.locate_trial_checkpoint(trial)
+
+
+def _locate_checkpoint(stored: StoredTrials, spec: Spec, trial: int, version: int) -> Path:
     """Return a trial's reported checkpoint, or else a command's `{checkpoint_dir}`, or else the trial's folder."""
-    reported = files.locate_trial_checkpoint(trial)
+    files = stored.files
+    reported = _locate_reported(stored, trial)
     if reported.is_dir():
         return reported
     if spec.search is not None and spec.search.command:

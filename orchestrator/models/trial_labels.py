@@ -13,8 +13,8 @@ from ripieno.orchestrator.core.event_and_action_types import GIVEN, Ref
 from ripieno.orchestrator.core.objective_function_trial_requests import PICKLE
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.journal.reader import JournalReader
+from ripieno.orchestrator.models.stored_trials import read_search_spec
 from ripieno.orchestrator.search_objectives.python_values import DecodingObjective
-from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.object_labels import ObjectLabel
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
@@ -27,7 +27,7 @@ TEXT_BUILDERS = ("pathlib.", "numpy.core.multiarray.scalar", "numpy._core.multia
 
 def read_options(files: RunFolder) -> Any:
     """Return a search's `PythonValues.originals`, with placeholders for objects. Raises BadInput."""
-    spec = read_stored(files.spec)
+    spec = read_search_spec(files)
     if spec.search is None or not spec.search.pickled or spec.search.advisor:
         return {}
     try:

@@ -19,6 +19,7 @@ from ripieno.orchestrator.replay.run_diff import diff_json
 from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.running.last_run_lookup import resolve_last
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.merge_section import Merge
 from ripieno.orchestrator.spec.search_section import DEFAULT_TRIALS, MAX_TRIALS
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.verbs.registry import get_verb
@@ -103,7 +104,7 @@ def find_existing_run(spec: Spec, name: str, open_keys: Iterable[str] = ()) -> P
         requested = requested if spec.then else get_verb(spec).resolved(requested)
     except BadInput:  # the runs that it started from may be on another machine, but it keeps copies of its inputs
         has_inputs = False
-    has_inputs = has_inputs and not _read_unfinished_search(stored, spec)
+    has_inputs = has_inputs and not _took_trials_so_far(stored, spec, requested)
     found = diff_json(_dump_for_comparison(stored), _dump_for_comparison(requested))
     keys = tuple(
         difference.name
@@ -116,11 +117,18 @@ def find_existing_run(spec: Spec, name: str, open_keys: Iterable[str] = ()) -> P
     return files.path
 
 
-def _read_unfinished_search(stored: Spec, requested: Spec) -> bool:
-    """Return whether a run took the trials so far of a search, which may have others by now."""
-    if stored.search and stored.search.start_from and requested.search and (name := requested.search.start_from):
+def _took_trials_so_far(stored: Spec, given: Spec, resolved: Spec) -> bool:
+    """Return whether a run took the trials so far of the same searches, which may have others by now."""
+    if stored.search and stored.search.start_from and given.search and (name := given.search.start_from):
         return name == "last" or stored.search.start_from.startswith(name)
+    if stored.merge and stored.merge.so_far and resolved.merge:
+        return _list_origins(stored.merge) == _list_origins(resolved.merge)
     return False
+
+
+def _list_origins(merge: Merge) -> set[str]:
+    sources = (*merge.sources, merge.base or "")
+    return {source if isinstance(source, str) else source.run or source.path for source in sources}
 
 
 def _dump_for_comparison(spec: Spec) -> dict[str, Any]:

@@ -64,7 +64,7 @@ from ripieno.orchestrator.running.run_folder_creation import (
 )
 from ripieno.orchestrator.running.run_storage_handles import OpenRun, open_run
 from ripieno.orchestrator.running.stop_signal import NeverStop, Stop
-from ripieno.orchestrator.running.trial_publishing import publish_trials
+from ripieno.orchestrator.running.trial_publishing import publish_finished_trials, publish_trials
 from ripieno.orchestrator.running.whole_run_statistics import TrainingStatistics, load_statistics
 from ripieno.orchestrator.running.worker_log_collection import RunOutput
 from ripieno.orchestrator.running.worker_start import (
@@ -286,6 +286,8 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
                 executor.execute_here = pool.executor
             start_reporter.report_beginning()
             core = restored
+            if resumed and core.finished:
+                publish_finished_trials(run, core.strategy)
             if tracker:
                 tracker.follow(run.verb.children(run.spec, core.strategy))
             watching = [*hooks.observers, *recording, callbacks, preloader, WarningLog(run.verb, core.strategy)]

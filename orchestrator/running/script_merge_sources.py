@@ -12,12 +12,12 @@ from typing import Any
 from ripieno.orchestrator.core.objective_function_trial_requests import PICKLE
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.models.model_reference_resolution import SEARCH_REFERENCE, extract_checkpoint
+from ripieno.orchestrator.models.stored_trials import read_search_spec
 from ripieno.orchestrator.models.trial_arguments import Selection, select_arguments
 from ripieno.orchestrator.models.trial_checkpoints import TrialCheckpoint, find_search, list_best_trials
 from ripieno.orchestrator.models.trial_labels import mark_labels, read_options
 from ripieno.orchestrator.running.advisor_attachment import read_given_bytes
 from ripieno.orchestrator.search_objectives.python_values import DecodingObjective, PythonValues
-from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.trainers.tasks.factory_task import identify_argument
 
@@ -36,6 +36,7 @@ class ScriptSources:
     factory: Callable[..., Any]
     state: Path
     weights_in: str | None
+    so_far: bool = False
     entries: list[Any] = field(default_factory=list)
     searches: list[RunFolder] = field(default_factory=list)
     selections: list[Selection] = field(default_factory=list)
@@ -94,10 +95,10 @@ class ScriptSources:
         self, files: RunFolder, top: int | None, get_config: Callable[[TrialCheckpoint], Mapping[str, Any]]
     ) -> None:
         self.searches.append(files)
-        if not read_stored(files.spec).searches_objective:
+        if not read_search_spec(files).searches_objective:
             self.entries.append(f"search:{files.path.resolve()}" + (f"/top:{top}" if top else ""))
             return
-        for trial in list_best_trials(files, top):
+        for trial in list_best_trials(files, top, so_far=self.so_far):
             self._add_trial(trial._replace(config=get_config(trial)), str(files.path.resolve()))
 
     def _add_trial(self, trial: TrialCheckpoint, run: str) -> None:
@@ -115,6 +116,6 @@ class ScriptSources:
 
 def _load_space_values(files: RunFolder) -> PythonValues:
     """Return the translation of a search's space, which is stored with its pickled objective."""
-    search = read_stored(files.spec).search
+    search = read_search_spec(files).search
     objective = pickle.loads(read_given_bytes(files.path, PICKLE)) if search and search.pickled else None
     return objective.values if isinstance(objective, DecodingObjective) else PythonValues()

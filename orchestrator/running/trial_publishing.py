@@ -5,16 +5,24 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from math import inf
+from typing import TYPE_CHECKING, cast
 
 import structlog
 
 from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.running.advisor_attachment import load_advisor
+from ripieno.orchestrator.running.run_storage_handles import OpenRun
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.trial_log import TrialLogWriter, TrialUpdate
+from ripieno.orchestrator.user_code.import_path import add_import_paths
+from ripieno.orchestrator.verbs.search.strategy.advised_search import AdvisedTrials
 from ripieno.orchestrator.verbs.search.trial_updates import TrialChanges
+
+if TYPE_CHECKING:
+    from ripieno.orchestrator.tune_adapter.tune_advisor import TuneAdvisor
 
 RETRY_S = 30.0
 
@@ -29,6 +37,7 @@ class TrialPublisher:
 
     def __init__(self, spec: Spec, files: RunFolder, strategy: Strategy) -> None:
         self._strategy = strategy
+        self._is_tune = spec.search is not None and spec.search.advisor == "tune"
         self._changes = TrialChanges(spec, strategy)
         self._writer = TrialLogWriter(files.trial_log)
         self._now_s = 0.0
@@ -48,6 +57,8 @@ class TrialPublisher:
         self._write(self._changes.describe_all(), is_whole=True)
 
     def _write(self, update: TrialUpdate, *, is_whole: bool) -> None:
+        if isinstance(self._strategy, AdvisedTrials) and self._is_tune:
+            cast("TuneAdvisor", self._strategy.advisor).add_records(update, is_whole=is_whole)
         write = self._writer.replace if is_whole else self._writer.append
         try:
             write(update)
@@ -55,6 +66,20 @@ class TrialPublisher:
         except OSError as error:
             self._rewrite_s = self._now_s + RETRY_S
             _log.warning("training_warning", message=f"the table of the trials so far is out of date: {error}")
+
+
+def publish_finished_trials(run: OpenRun, strategy: Strategy) -> None:
+    """Publish the trials of a search whose last engine was killed after its last event batch."""
+    if (search := run.spec.search) is None:
+        return
+    if isinstance(strategy, AdvisedTrials) and search.advisor == "tune":
+        add_import_paths(*run.started.paths)
+        advisor: TuneAdvisor = load_advisor(run.files.path)
+        strategy.restore_advisor(advisor, str(run.files.path.absolute()))
+        advisor.lifecycle.user.callbacks = []
+        advisor.close(is_finished=True)
+        strategy.advisor = advisor
+    TrialPublisher(run.spec, run.files, strategy).publish_all()
 
 
 @contextmanager

@@ -127,6 +127,11 @@ class Merge(ByMetric, VerbSection):
         description="place of the weights in checkpoints that hold several state dicts: a file such as best.pt, a key "
         "such as ema, or both as best.pt:ema. Wildcards are allowed. Default: the only state dict",
     )
+    so_far: bool = Field(
+        default=False,
+        description="if true, a search among the sources need not have finished: its best trials so far are merged, "
+        "and a submitted merge does not wait for it",
+    )
     parents: Parents | None = Field(
         default=None,
         description="if set, the run trains a base model, fine-tunes several copies of it and merges those copies, "

@@ -25,11 +25,13 @@ class RunReference(NamedTuple):
         keys: The path of the value, without list indexes.
         prefix: "run:", "search:", "start:" or "".
         run: A name, the beginning of a name, or `last`.
+        so_far: It is a merge's source of which the best trials so far will do.
     """
 
     keys: Keys
     prefix: str
     run: str
+    so_far: bool = False
 
     @property
     def verb(self) -> str:
@@ -46,13 +48,14 @@ class RunReference(NamedTuple):
         return f"{format_keys(self.keys)}: {self.prefix}{self.run}"
 
 
-def rename_runs(value: Any, rename: Callable[[RunReference], str], keys: Keys = ()) -> Any:
+def rename_runs(value: Any, rename: Callable[[RunReference], str], keys: Keys = (), so_far: bool = False) -> Any:
     """Return a copy of a spec, or of its value at `keys`, in which each run has the name that `rename` returns."""
     key = keys[-1] if keys else ""
     if isinstance(value, Mapping) and key not in FREE_FORM_KEYS:
-        return {name: rename_runs(inner, rename, (*keys, name)) for name, inner in value.items()}
+        so_far = so_far or (key == "merge" and value.get("so_far") is True)
+        return {name: rename_runs(inner, rename, (*keys, name), so_far) for name, inner in value.items()}
     if isinstance(value, list | tuple):
-        return [rename_runs(inner, rename, keys) for inner in value]
+        return [rename_runs(inner, rename, keys, so_far) for inner in value]
     found = REFERENCE.fullmatch(value) if isinstance(value, str) else None
     if found is None:
         return value
@@ -60,7 +63,8 @@ def rename_runs(value: Any, rename: Callable[[RunReference], str], keys: Keys = 
     names_a_run = key in MODEL_KEYS if prefix else key in RUN_KEYS or keys == AFTER
     if not names_a_run:
         return value
-    return prefix + rename(RunReference(keys, prefix, found["run"])) + (found["suffix"] or "")
+    reference = RunReference(keys, prefix, found["run"], so_far and prefix == "search:")
+    return prefix + rename(reference) + (found["suffix"] or "")
 
 
 def list_references(data: Mapping[str, Any]) -> list[RunReference]:

@@ -31,7 +31,7 @@ class TrialUpdate(msgspec.Struct, omit_defaults=True):
         tune: The JSON of each `TuneTrialRecord`, by Tune's trial ID.
         ranking: The kept trials, best first.
         front: The Pareto-optimal trials.
-        saved: For each kept trial, the description of its checkpoint.
+        saved: By kept trial, its checkpoint's reference; for a Task, that of its weights and the model's arguments.
         metadata: The table's metric, mode and unit. Only the first update has them.
         experiment: The JSON of the `TuneExperimentRecord`, likewise.
     """

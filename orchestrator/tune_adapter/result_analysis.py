@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -12,21 +13,20 @@ from ray import tune
 from ray.tune.result import DEFAULT_METRIC
 from ray.tune.utils import flatten_dict
 
+from ripieno.orchestrator.storage.tune_records import TuneExperimentRecord
 from ripieno.orchestrator.tune_adapter.result_dataframes import build_dataframes
-from ripieno.orchestrator.tune_adapter.tune_advisor import TuneAdvisor
 from ripieno.orchestrator.tune_adapter.tune_trial import TuneTrial
 
 
 class TrialAnalysis(tune.ExperimentAnalysis):  # type: ignore[misc]
     """Tune's analysis of the trials that have started."""
 
-    def __init__(self, advisor: TuneAdvisor) -> None:
-        experiment = advisor.experiment
+    def __init__(self, experiment: TuneExperimentRecord, root: str, trials: Iterable[TuneTrial]) -> None:
         self.default_metric = experiment.default_metric or (DEFAULT_METRIC if experiment.default_mode else None)
         self.default_mode = experiment.default_mode
-        self.trials = [trial for trial in advisor.lifecycle.trials.all if trial.relative_logdir]
+        self.trials = [trial for trial in trials if trial.relative_logdir]
         self._fs = LocalFileSystem()
-        self._experiment_fs_path = advisor.lifecycle.root
+        self._experiment_fs_path = root
         frames = build_dataframes(map(_read_results, self.trials))
         self._trial_dataframes = {trial.trial_id: frame for trial, frame in zip(self.trials, frames, strict=True)}
 

@@ -6,6 +6,7 @@ import warnings
 from collections.abc import Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
+from functools import cached_property
 from math import inf
 from types import SimpleNamespace
 from typing import Any
@@ -64,6 +65,11 @@ class TrialLifecycle:
         self.trials = Trials()
         self.root = ""
         self._checkpoint: Any = None  # of the result that the scheduler is judging
+
+    @cached_property
+    def changed(self) -> dict[TuneTrial, None]:
+        """The trials whose status has changed since they were last published."""
+        return {}
 
     def notify(self, hook: str, **info: Any) -> None:
         self.user.notify(hook, iteration=self.trials.iteration, trials=self.trials.all, **info)
@@ -196,6 +202,7 @@ class TrialLifecycle:
 
     def _set_trial_status(self, trial: TuneTrial, status: str) -> None:
         trial.set_status(status)
+        self.changed[trial] = None
         groups = (self.trials.live, not trial.is_finished()), (self.trials.pending, status == trial.PENDING)
         for group, is_member in groups:
             if is_member:

@@ -16,12 +16,13 @@ from ray.train._internal.session import _TrainingResult
 from ray.tune.result import DEFAULT_METRIC, TRAINING_ITERATION
 from ray.tune.utils.util import Tee
 
-from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes, dump_text, load_text
+from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes
 from ripieno.orchestrator.search_objectives.trial_api import TrialLink, find_link
 from ripieno.orchestrator.search_objectives.tune_session import build_trainable, sessions
-from ripieno.orchestrator.tune_adapter.messages import END, SAVE, Raised
+from ripieno.orchestrator.tune_adapter.messages import END, SAVE, Raised, Start, dump_trial_message, load_message
 from ripieno.orchestrator.tune_adapter.trial_parameters import TrialParameters
 from ripieno.orchestrator.tune_adapter.trial_session import TrialEnded, TrialSession
+from ripieno.orchestrator.tune_adapter.value_encoding import ValueCodec
 
 
 @dataclass(frozen=True)
@@ -55,7 +56,7 @@ class TuneObjective:
     def __call__(self, _: object) -> dict[str, float]:
         link = find_link()
         assert link is not None
-        start = load_text(link.ask(""), self.objects.copy())
+        start = load_message(link.ask(""), ValueCodec(self.objects.copy()))
         with ExitStack() as cleanup:
             session = sessions[link.trial] = TrialSession(link, self.settings, start, cleanup)
             cleanup.callback(sessions.pop, link.trial)
@@ -66,7 +67,7 @@ class TuneObjective:
                     if not start.is_over:
                         run(self.trainable, session)
             except Exception as error:
-                _send_error(link, error)
+                _send_error(link, error, start)
                 raise
         return session.numbers if self.settings.metrics else {TRAINING_ITERATION: 0.0, **session.numbers}
 
@@ -82,11 +83,11 @@ class TuneObjective:
                 cleanup.enter_context(redirect(Tee(stream, file)))
 
 
-def _send_error(link: TrialLink, error: Exception) -> None:
+def _send_error(link: TrialLink, error: Exception, start: Start) -> None:
     pickled = b""
     with suppress(Exception):  # an exception may hold anything
         pickled = dump_bytes(error)
-    link.tell(dump_text(Raised(pickled, "".join(traceback.format_exception(error)))))
+    link.tell(dump_trial_message(Raised(pickled, "".join(traceback.format_exception(error))), start))
 
 
 def _call_function(function: Any, session: TrialSession) -> None:

@@ -20,10 +20,9 @@ from ray import tune
 from ray.tune.result import SHOULD_CHECKPOINT, TIME_THIS_ITER_S, TIME_TOTAL_S, TRAINING_ITERATION
 from ray.tune.utils import flatten_dict
 
-from ripieno.orchestrator.search_objectives.objective_pickling import dump_text
 from ripieno.orchestrator.search_objectives.trial_api import Report, TrialLink, TrialStopped
 from ripieno.orchestrator.search_objectives.tune_session import TuneSession
-from ripieno.orchestrator.tune_adapter.messages import CONTINUE, END, Reported, Saved, Start
+from ripieno.orchestrator.tune_adapter.messages import CONTINUE, END, Reported, Saved, Start, dump_trial_message
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.tune_adapter.trial_objective import TrialSettings
@@ -99,9 +98,9 @@ class TrialSession(TuneSession):
             result["config"] = config  # as in Tune, a result shows what the function has changed
         reply = CONTINUE
         if self.start.awaits_replies or saved or result["done"]:
-            reply = self._link.ask(dump_text(Reported(result, saved, awaits_reply=True)))
+            reply = self._link.ask(dump_trial_message(Reported(result, saved, awaits_reply=True), self.start))
         else:
-            self._link.tell(dump_text(Reported(result, saved, awaits_reply=False)))
+            self._link.tell(dump_trial_message(Reported(result, saved, awaits_reply=False), self.start))
         self._reported_s = time.monotonic()
         return reply
 
@@ -109,7 +108,7 @@ class TrialSession(TuneSession):
         """Send the state of a `tune.Trainable`, and return the advisor's reply."""
         with self._write_checkpoint() as (folder, saved):
             trainable.save(folder)
-        return self._link.ask(dump_text(saved))
+        return self._link.ask(dump_trial_message(saved, self.start))
 
     @contextmanager
     def _write_checkpoint(self) -> Iterator[tuple[str, Saved]]:

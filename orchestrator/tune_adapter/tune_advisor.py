@@ -6,7 +6,6 @@ import random
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -19,33 +18,45 @@ from ray.tune.utils import unflattened_lookup
 
 from ripieno.orchestrator.core.objective_function_trial_requests import TrialDetails
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.search_objectives.objective_pickling import dump_text, load_text
+from ripieno.orchestrator.search_objectives.objective_pickling import load_text
 from ripieno.orchestrator.search_objectives.python_values import to_json_value
 from ripieno.orchestrator.searching.advisor_interface import Advice, AdvisedRun, Request
-from ripieno.orchestrator.tune_adapter.messages import CONTINUE, END, SAVE, Raised, Reported, Saved, Start
-from ripieno.orchestrator.tune_adapter.trial_index_writing import write_trial_index
-from ripieno.orchestrator.tune_adapter.trial_lifecycle import TrialLifecycle
+from ripieno.orchestrator.storage.trial_log import TrialUpdate
+from ripieno.orchestrator.storage.tune_records import (
+    FORMAT,
+    TuneExperimentRecord,
+    dump_record,
+    is_record,
+    require_format,
+)
+from ripieno.orchestrator.tune_adapter.advisor_state import Attempt, RunState, SavedState, dump_state, load_state
+from ripieno.orchestrator.tune_adapter.messages import (
+    CONTINUE,
+    END,
+    SAVE,
+    Raised,
+    Reported,
+    Saved,
+    Start,
+    dump_message,
+    load_message,
+)
+from ripieno.orchestrator.tune_adapter.param_space import ParamSpace
+from ripieno.orchestrator.tune_adapter.result_analysis import TrialAnalysis
+from ripieno.orchestrator.tune_adapter.result_unpickling import load_with_stand_ins
+from ripieno.orchestrator.tune_adapter.trial_lifecycle import TrialLifecycle, TrialPlan
+from ripieno.orchestrator.tune_adapter.trial_objective import TrialSettings
+from ripieno.orchestrator.tune_adapter.trial_recording import record_trial
 from ripieno.orchestrator.tune_adapter.tune_trial import StoredCheckpoint, TuneTrial
 from ripieno.orchestrator.tune_adapter.tuner_settings import Experiment
+from ripieno.orchestrator.tune_adapter.value_encoding import ValueCodec
 from ripieno.private_names import get_private
 
 MAX_IDLE_S = 600.0  # as in Tune, for a searcher that has no suggestion
 
-
-@dataclass
-class _Attempt:
-    """A trial's process. While a class saves, its `result` or the scheduler's `decision` waits here."""
-
-    result: dict[str, Any] | None = None
-    decision: str = ""
-    reply: str = ""
-
-
-@dataclass
-class _RunState:
-    numbered: list[TuneTrial] = field(default_factory=list)
-    attempts: dict[int | None, _Attempt] = field(default_factory=dict)
-    held: set[str] = field(default_factory=set)  # references of checkpoints
+# The snapshots of earlier releases have pickled these names.
+_Attempt = Attempt
+_RunState = RunState
 
 
 class TuneAdvisor:
@@ -60,7 +71,7 @@ class TuneAdvisor:
         self.lifecycle = lifecycle
         self.random_state = random.getstate()
         self._numpy_state = np.random.get_state()
-        self._state = _RunState()
+        self._state = RunState()
         self._first_state = ""  # if this run continues another
         self._run_name = ""
         self._run: AdvisedRun | None = None
@@ -77,8 +88,9 @@ class TuneAdvisor:
     def restore(self, folder: str, saved: str, missed: Sequence[tuple[Request, Advice]]) -> None:
         lifecycle = self.lifecycle
         lifecycle.root, _, self._run_name = folder.rpartition("/")
+        codec = self._make_codec()
         if saved := saved or self._first_state:
-            state = load_text(saved, lifecycle.space.objects)
+            state = load_state(saved, codec, lifecycle) if is_record(saved) else codec.load(saved)
             lifecycle.trials, self._state, self.random_state, self._numpy_state, objects = state
             lifecycle.user.load(objects, self._list_shared())
         for trial in lifecycle.trials.all:
@@ -86,10 +98,10 @@ class TuneAdvisor:
         numpy_state = np.random.get_state()
         np.random.set_state(self._numpy_state)
         for request, advice in missed:
-            lifecycle.user.recorded = load_text(advice.notes, lifecycle.space.objects) if advice.notes else {}
+            lifecycle.user.recorded = codec.load(advice.notes) if advice.notes else {}
             self.answer(request)
             if request.kind == "start":  # a scheduler may have drawn other mutations this time
-                self._state.numbered[request.trial].config = load_text(advice.reply, lifecycle.space.objects).config
+                self._state.numbered[request.trial].config = load_message(advice.reply, codec).config
         lifecycle.user.recorded = None
         self._numpy_state = np.random.get_state()
         np.random.set_state(numpy_state)
@@ -112,14 +124,30 @@ class TuneAdvisor:
         lifecycle = self.lifecycle
         numpy_state = np.random.get_state() if self._run else self._numpy_state
         objects = lifecycle.user.save(self._list_shared())
-        state = lifecycle.trials, self._state, self.random_state, numpy_state, objects
-        return dump_text(state, lifecycle.space.objects)
+        state = SavedState(lifecycle.trials, self._state, self.random_state, numpy_state, objects)
+        return dump_state(state, self._make_codec(), self.experiment.trial_settings.metrics)
+
+    def add_records(self, update: TrialUpdate, *, is_whole: bool) -> None:
+        """Add Tune's view of an update's trials, and of those whose status has changed."""
+        lifecycle = self.lifecycle
+        numbered = self._state.numbered
+        trials = {*lifecycle.changed, *(numbered[number] for number in update.rows if number < len(numbered))}
+        lifecycle.changed.clear()
+        if is_whole:
+            trials = {*lifecycle.trials.all}
+            update.experiment = dump_record(self._record_experiment()).encode()
+        codec = ValueCodec(lifecycle.space.objects, is_strict=False)
+        metrics = self.experiment.trial_settings.metrics
+        for trial in trials:
+            if trial.relative_logdir:
+                update.tune[trial.trial_id] = dump_record(record_trial(trial, codec, metrics)).encode()
+
+    def analyze(self) -> TrialAnalysis:
+        return TrialAnalysis(self._record_experiment(), self.lifecycle.root, self.lifecycle.trials.all)
 
     def close(self, *, is_finished: bool) -> None:
         if is_finished:
             self.lifecycle.stop_all()
-            folder = Path(self.lifecycle.root, self._run_name)
-            write_trial_index(folder, self.lifecycle.trials.all, self.experiment.trial_settings.metrics)
         self.lifecycle.user.notify("on_experiment_end", trials=self.lifecycle.trials.all)
         self._run = None
 
@@ -135,7 +163,7 @@ class TuneAdvisor:
                     trial.run_metadata = TuneTrial(stub=True, **self._list_checkpoint_options()).run_metadata
                     trial.relative_logdir = None
                 self.lifecycle.queue_trial(trial)
-        self._state = _RunState()
+        self._state = RunState()
         successor._first_state = self.save()
 
     def answer(self, request: Request) -> Advice:
@@ -156,10 +184,33 @@ class TuneAdvisor:
             lifecycle.trials.iteration += 1
             lifecycle.notify("on_step_end")
         answers = {kind: values for kind, values in user.answers.items() if any(values)}
-        advice.notes = dump_text(answers, lifecycle.space.objects) if answers else ""
+        advice.notes = self._make_codec().dump(answers) if answers else ""
         advice.released = self._release_checkpoints()
         advice.demand = self._count_demand()
         return advice
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle an advisor before its first call, as a record around the objects of the user and of Tune."""
+        lifecycle = self.lifecycle
+        record = {
+            "experiment": {**vars(self.experiment), "trial_settings": vars(self.experiment.trial_settings)},
+            "plan": vars(lifecycle.plan),
+            "space": (lifecycle.space.encoded, lifecycle.space.objects),
+            "user": lifecycle.user,
+            "generators": (self.random_state, self._numpy_state),
+            "first_state": self._first_state,
+        }
+        return _build_advisor, (FORMAT, record)
+
+    def _record_experiment(self) -> TuneExperimentRecord:
+        experiment = self.experiment
+        settings = experiment.trial_settings
+        resources = {name: float(amount) for name, amount in settings.resources.required_resources.items()}
+        return TuneExperimentRecord([*settings.metrics], experiment.default_metric, experiment.default_mode, resources)
+
+    def _make_codec(self) -> ValueCodec:
+        lifecycle = self.lifecycle
+        return ValueCodec(lifecycle.space.objects, load_with_stand_ins if lifecycle.user.is_idle else load_text)
 
     def _measure_idle_s(self) -> float:
         """Return the time since the first request without a result. A wait for workers before it does not count."""
@@ -181,7 +232,7 @@ class TuneAdvisor:
             state.numbered.append(trial)
         trial.relative_logdir = trial.relative_logdir or self._name_folder(trial)
         trial.raised = None
-        state.attempts[trial.number] = _Attempt()
+        state.attempts[trial.number] = Attempt()
         lifecycle.start_trial(trial)
         return Advice(trial=trial.number)
 
@@ -195,7 +246,7 @@ class TuneAdvisor:
         trial = self._state.numbered[request.trial]
         self._apply_decision(trial, self._state.attempts[request.trial], None)  # of an attempt that was lost
         is_over = trial.status != trial.RUNNING  # its worker was lost just before its end
-        self._state.attempts[request.trial] = _Attempt(reply=END if is_over else "")
+        self._state.attempts[request.trial] = Attempt(reply=END if is_over else "")
         checkpoint = trial.checkpoint
         result = trial.last_result if is_over else trial.latest_checkpoint_result.metrics if checkpoint else {}
         start = Start(
@@ -208,9 +259,10 @@ class TuneAdvisor:
             checkpoints=trial.saves,
             awaits_replies=self.experiment.awaits_replies,
             is_over=is_over,
+            takes_records=True,
         )
         return Advice(
-            reply=dump_text(start, self.lifecycle.space.objects),
+            reply=dump_message(start, self._make_codec()),
             checkpoint=self._get_ref(checkpoint),
             details=TrialDetails(chosen=_label_values(trial)),
         )
@@ -218,7 +270,9 @@ class TuneAdvisor:
     def _receive(self, request: Request) -> Advice:
         trial, attempt = self._state.numbered[request.trial], self._state.attempts[request.trial]
         advice = Advice()
-        for message in map(load_text, request.messages):
+        codec = self._make_codec()
+        for text in request.messages:
+            message = load_message(text, codec)
             if isinstance(message, Raised):
                 trial.raised = message
             elif attempt.reply == END:  # it has caught the exception that should end it
@@ -235,7 +289,7 @@ class TuneAdvisor:
             advice.status = "stopped"
         return advice
 
-    def _handle_result(self, trial: TuneTrial, attempt: _Attempt, reported: Reported, request: Request) -> str:
+    def _handle_result(self, trial: TuneTrial, attempt: Attempt, reported: Reported, request: Request) -> str:
         result, saved, _ = reported
         if trial.status != trial.RUNNING:
             return END
@@ -251,13 +305,13 @@ class TuneAdvisor:
             return SAVE
         return self._apply_decision(trial, attempt, checkpoint)
 
-    def _handle_checkpoint(self, trial: TuneTrial, attempt: _Attempt, saved: Saved, request: Request) -> str:
+    def _handle_checkpoint(self, trial: TuneTrial, attempt: Attempt, saved: Saved, request: Request) -> str:
         result, attempt.result = attempt.result, None
         if result is not None:
             return self._handle_result(trial, attempt, Reported(result, saved, awaits_reply=True), request)
         return self._apply_decision(trial, attempt, self._add_checkpoint(trial, saved, trial.last_result, request))
 
-    def _apply_decision(self, trial: TuneTrial, attempt: _Attempt, checkpoint: Any) -> str:
+    def _apply_decision(self, trial: TuneTrial, attempt: Attempt, checkpoint: Any) -> str:
         if checkpoint:
             self.lifecycle.notify("on_checkpoint", trial=trial, checkpoint=checkpoint)
             self.lifecycle.notify("on_trial_save", trial=trial)
@@ -326,6 +380,19 @@ class TuneAdvisor:
         finally:
             self.random_state = random.getstate()
             random.setstate(outer)
+
+
+def _build_advisor(version: int, record: dict[str, Any]) -> TuneAdvisor:
+    """Undo `TuneAdvisor.__reduce__`. Stored runs name this function."""
+    require_format(version)
+    settings = TrialSettings(**record["experiment"].pop("trial_settings"))
+    space = ParamSpace({})
+    space.encoded, space.objects = record["space"]
+    lifecycle = TrialLifecycle(record["user"], space, TrialPlan(**record["plan"]))
+    advisor = TuneAdvisor(Experiment(settings, **record["experiment"]), lifecycle)
+    advisor.random_state, advisor._numpy_state = record["generators"]
+    advisor._first_state = record["first_state"]
+    return advisor
 
 
 def _label_values(trial: TuneTrial) -> dict[str, Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,6 +13,7 @@ from ray.train._internal.session import _FutureTrainingResult, _TrainingResult
 from ray.tune.experiment import Trial
 
 from ripieno.orchestrator.tune_adapter.messages import Raised
+from ripieno.orchestrator.tune_adapter.result_unpickling import load_if_available
 
 _FILESYSTEM = LocalFileSystem()
 
@@ -49,6 +49,7 @@ class TuneTrial(Trial):  # type: ignore[misc]
     """
 
     root = ""
+    status: str
     relative_logdir: str | None
     number: int | None = None
     saves = 0
@@ -96,7 +97,7 @@ class TuneTrial(Trial):  # type: ignore[misc]
     def get_pickled_error(self) -> Any:
         if self.raised and self.status == self.ERROR:
             with suppress(Exception):
-                error = pickle.loads(self.raised.pickled)
+                error = load_if_available(self.raised.pickled)
                 error.add_note(self.raised.traceback)
                 return error
         return None

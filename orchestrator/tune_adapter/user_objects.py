@@ -24,7 +24,10 @@ class UserObjects:
         unsaved: A description of an object that could not be pickled, or "".
         answers: The decisions during the current request, by method.
         recorded: While a request is repeated after a crash, its journaled `answers`. Callbacks are then skipped.
+        is_idle: The objects only stand in for the user's, whose results are being read.
     """
+
+    is_idle = False
 
     def __init__(self, searcher: Any, scheduler: Any, stopper: Any, callbacks: Sequence[Any]) -> None:
         self.searcher = searcher
@@ -69,7 +72,7 @@ class UserObjects:
 
     def load(self, states: Mapping[str, bytes], shared: Mapping[Any, Any]) -> None:
         self.unsaved = states["unsaved"].decode()
-        if self.unsaved:
+        if self.unsaved or self.is_idle:
             return
         for role in ROLES:
             setattr(self, role, load_bytes(states[role], shared))
@@ -89,6 +92,12 @@ class UserObjects:
                 self.unsaved = f"{type(getattr(owner, 'searcher', owner)).__name__} cannot be pickled ({error})"
                 warnings.warn(f"{self.unsaved}, so this search cannot continue after an interruption", stacklevel=2)
             return b""
+
+
+def make_idle_objects() -> UserObjects:
+    objects = _load_objects([b""] * len(ROLES), "")
+    objects.is_idle = True
+    return objects
 
 
 def _load_objects(pickles: Sequence[bytes], unsaved: str) -> UserObjects:

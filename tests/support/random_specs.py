@@ -216,7 +216,7 @@ NOT_VARIED = {
     "own_training",  # needs a task with fit_client
     "keep_best",  # see tests/integration/test_named_clients.py
     *("workers", "clients", "rounds", "trials", "space", "mode"),  # set in every spec here
-    *("start_from", "continues", "registered_as", "sources", "base", "weights_in"),  # need other runs or MLflow
+    *("start_from", "continues", "registered_as", "sources", "base", "weights_in", "so_far"),  # need other runs
     *("trainer", "budget_gpu_s"),  # set by the caller, or needs GPUs
     *("compile", "tf32", "activation_checkpointing", "profile"),  # see tests/integration/test_compute_options.py
     *("sparse", "watch"),  # see tests/integration/test_step_hooks.py

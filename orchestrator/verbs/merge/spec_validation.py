@@ -77,8 +77,9 @@ def _validate_sources(merge: Merge) -> Iterator[Violation]:
         )
         yield reject(("merge", "negative_flips"), why, BASE)
     if merge.parents is not None:
-        for keys, value in ((SOURCES, merge.sources), (BASE, merge.base), (("merge", "weights_in"), merge.weights_in)):
-            if value:
+        for name in ("sources", "base", "weights_in", "so_far"):
+            keys = ("merge", name)
+            if getattr(merge, name):
                 why = (
                     f"is set, but {format_keys(PARENTS)} already trains the models to merge and their base model. "
                     f"Remove {format_keys(keys)} or {format_keys(PARENTS)}."

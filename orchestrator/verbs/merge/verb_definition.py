@@ -94,6 +94,8 @@ def _describe(spec: Spec) -> Pairs:
         sources = f"{sources} {format_count(parents.start_epochs, 'epochs')}"
     else:
         sources = ", ".join(map(_get_source_name, merge.sources))
+        if merge.so_far:
+            sources += " (the best so far)"
         if merge.base is not None:
             sources += f"; base {_get_source_name(merge.base)}"
     if spec.of_files:

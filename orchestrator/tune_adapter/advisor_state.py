@@ -1,0 +1,97 @@
+"""The state of a `TuneAdvisor`, and its record in a snapshot."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import msgspec
+
+from ripieno.orchestrator.storage.tune_records import Encoded, TuneTrialRecord, dump_record, load_record
+from ripieno.orchestrator.tune_adapter.trial_lifecycle import TrialLifecycle, Trials
+from ripieno.orchestrator.tune_adapter.trial_recording import build_trial, record_trial
+from ripieno.orchestrator.tune_adapter.tune_trial import TuneTrial
+from ripieno.orchestrator.tune_adapter.value_encoding import ValueCodec
+
+
+@dataclass
+class Attempt:
+    """A trial's process. While a class saves, its `result` or the scheduler's `decision` waits here."""
+
+    result: dict[str, Any] | None = None
+    decision: str = ""
+    reply: str = ""
+
+
+@dataclass
+class RunState:
+    numbered: list[TuneTrial] = field(default_factory=list)
+    attempts: dict[int | None, Attempt] = field(default_factory=dict)
+    held: set[str] = field(default_factory=set)  # references of checkpoints
+
+
+class SavedState(NamedTuple):
+    """Everything that a resume needs. `objects` has the pickles from `UserObjects.save`."""
+
+    trials: Trials
+    run: RunState
+    random_state: Any
+    numpy_state: Any
+    objects: dict[str, bytes]
+
+
+class _StateRecord(msgspec.Struct):
+    """A `SavedState`, in which trials are referred to by their IDs."""
+
+    trials: list[TuneTrialRecord]
+    live: list[str]
+    pending: list[str]
+    is_complete: bool
+    suggested: Encoded
+    resolved: Encoded
+    iteration: int
+    numbered: list[str]
+    attempts: list[tuple[int | None, Encoded]]
+    held: list[str]
+    random_state: Encoded
+    numpy_state: Encoded
+    objects: dict[str, bytes]
+
+
+def dump_state(state: SavedState, codec: ValueCodec, metrics: Sequence[str]) -> str:
+    trials = state.trials
+    algorithm, keys, *rest = state.numpy_state
+    record = _StateRecord(
+        trials=[record_trial(trial, codec, metrics) for trial in trials.all],
+        live=[trial.trial_id for trial in trials.live],
+        pending=[trial.trial_id for trial in trials.pending],
+        is_complete=trials.is_complete,
+        suggested=codec.encode(trials.suggested),
+        resolved=codec.encode(trials.resolved),
+        iteration=trials.iteration,
+        numbered=[trial.trial_id for trial in state.run.numbered],
+        attempts=[(number, codec.encode(vars(attempt))) for number, attempt in state.run.attempts.items()],
+        held=sorted(state.run.held),
+        random_state=codec.encode(state.random_state),
+        numpy_state=codec.encode((algorithm, [*map(int, keys)], *rest)),
+        objects=state.objects,
+    )
+    return dump_record(record)
+
+
+def load_state(text: str, codec: ValueCodec, lifecycle: TrialLifecycle) -> SavedState:
+    record = load_record(text, _StateRecord)
+    by_id = {item.trial_id: build_trial(item, codec, lifecycle.root, lifecycle.plan.options) for item in record.trials}
+    trials = Trials(
+        all=[*by_id.values()],
+        live=dict.fromkeys(by_id[trial_id] for trial_id in record.live),
+        pending=dict.fromkeys(by_id[trial_id] for trial_id in record.pending),
+        is_complete=record.is_complete,
+        suggested=codec.decode(record.suggested),
+        resolved=codec.decode(record.resolved),
+        iteration=record.iteration,
+    )
+    attempts = {number: Attempt(**codec.decode(fields)) for number, fields in record.attempts}
+    run = RunState([by_id[trial_id] for trial_id in record.numbered], attempts, {*record.held})
+    return SavedState(trials, run, codec.decode(record.random_state), codec.decode(record.numpy_state), record.objects)
