@@ -337,6 +337,9 @@ counts_trained_clients = _since(5)
 runs_flower_clients_on_workers = _since(6)
 """Each message of a Flower project is a work item, its server has an aggregator, and the run has its own `run_id`."""
 
+logs_reported_curves = _since(6)
+"""The workers of a search log every report of a function or command, and MLflow's curves come from those records."""
+
 keeps_padding_rows = _since(6)
 """`federate.together` trains a model with a padded embedding one client after another, so that row stays fixed."""
 

@@ -50,10 +50,12 @@ from ripieno.orchestrator.search_objectives.objective_function_runner import (
     ToAdvisor,
 )
 from ripieno.orchestrator.search_objectives.objective_loading import FunctionSource
+from ripieno.orchestrator.search_objectives.report_logging import ReportLog
 from ripieno.orchestrator.search_objectives.trial_api import METRICS_PREFIX, STEP, UNNAMED, Report, Trial
 from ripieno.orchestrator.search_objectives.wandb_agent import SweepSettings
 from ripieno.orchestrator.storage.checkpoint_folders import list_checkpoint_files
 from ripieno.orchestrator.worker_pools.executor_interface import MetricsWithReport, WorkFailed
+from ripieno.run_logging.scope import Destination
 
 MAX_METRICS = 1000
 LONGEST_WAIT_S = 3600.0
@@ -78,6 +80,7 @@ class ObjectiveSettings:
         separates_outputs, sweep: See `CommandTrial`.
         variables: Environment variables of a function's process.
         values_folder: The engine's folder for checkpoints; "" if it is of an earlier release, which takes ZIP files.
+        logs_reports: MLflow may get the trials' curves.
     """
 
     function: str
@@ -97,6 +100,7 @@ class ObjectiveSettings:
     sweep: SweepSettings | None = None
     variables: Mapping[str, str] = field(default_factory=dict)
     values_folder: str = ""
+    logs_reports: bool = False
 
 
 @dataclass(slots=True)
@@ -112,6 +116,7 @@ class _Running:
 
     number: int
     process: FunctionProcess | CommandProcess
+    log: ReportLog
     resume: tuple[float, dict[str, float], bool] | None = None
     checkpoint_copy: str = ""
     saved: Report | None = None
@@ -148,6 +153,7 @@ class ObjectiveExecutor:
         read, write: Load and store the bytes of a work item's input or output.
         in_process: Run functions on threads of this process, for debugging.
         checkpoints: By default, they are written directly.
+        destination: See `ReportLog`.
     """
 
     def __init__(
@@ -158,7 +164,9 @@ class ObjectiveExecutor:
         *,
         in_process: bool = False,
         checkpoints: CheckpointClient | None = None,
+        destination: Destination | None = None,
     ) -> None:
+        self._destination = destination if settings.logs_reports else None
         self._checkpoints = checkpoints or CheckpointClient(Path(settings.values_folder))
         self._settings, self._read, self._write, self._in_process = settings, read, write, in_process
         self._running: dict[int, _Running] = {}
@@ -188,6 +196,9 @@ class ObjectiveExecutor:
         failure, ended = self._advance(
             trial, params["until"] or inf, params["wait_s"] or inf, params["timeout_s"] or inf
         )
+        if ended and trial.points and params.keys().isdisjoint(("resume", "reported")):
+            trial.log.omit_result(trial.metrics)
+        trial.log.flush()  # before the result, so that no curve lacks a step that the journal has
         outputs: dict[str, Ref] = {}
         if trial.saved and (failure := self._store_checkpoint(trial, trial.saved, work.id, outputs)):
             self._end(number, stop=True, failed=True)
@@ -216,6 +227,7 @@ class ObjectiveExecutor:
     def _start(self, work: Work) -> _Running:
         params: Mapping[str, Any] = work.params
         settings, number, config = self._settings, params["trial"], dict(params["config"])
+        log = ReportLog(self._destination, number)
         if settings.command:
             ranks = settings.command.ranks or len(params.get("gpus", ())) or 1
             variables = _build_environment(params, ranks)
@@ -231,7 +243,7 @@ class ObjectiveExecutor:
             )
             journaled = [Report(*params["reported"])] if "reported" in params else []
             self._commands.add(command := CommandProcess(settings.command, settings.trials_folder, launch, journaled))
-            return _Running(number, command)
+            return _Running(number, command, log)
         environment = {**settings.variables, **_build_environment(params)}
         copy = self._load_checkpoint(work)
         try:
@@ -243,7 +255,7 @@ class ObjectiveExecutor:
             raise WorkFailed(_to_failure(Cause.UNFIT, failed._replace(message=message))) from None
         trial = Trial(number, f"{settings.trials_folder}/{number}", params.get("seed", settings.import_seed or 0))
         process.start(Start(trial, config, copy, params.get("study"), has_own_seed="seed" in params))
-        return _Running(number, process, params.get("resume") if copy else None, copy)
+        return _Running(number, process, log, params.get("resume") if copy else None, copy)
 
     def _start_function(self, work: Work, environment: Mapping[str, str]) -> FunctionProcess:
         settings, pickled = self._settings, self._read(work.inputs[PICKLE]) if PICKLE in work.inputs else b""
@@ -332,7 +344,9 @@ class ObjectiveExecutor:
         overdue_s = inf if self._in_process else trial.started_s + timeout_s
         deadline_s = min(monotonic() + wait_s, overdue_s)
         while trial.pass_reply():
-            message = trial.process.receive(min(deadline_s - monotonic(), LONGEST_WAIT_S))
+            if monotonic() >= trial.log.due_s:
+                trial.log.flush()
+            message = trial.process.receive(min(min(deadline_s, trial.log.due_s) - monotonic(), LONGEST_WAIT_S))
             match message:
                 case Failed() | Failure():
                     self._end(trial.number, stop=isinstance(trial.process, CommandProcess), failed=True)
@@ -368,6 +382,7 @@ class ObjectiveExecutor:
         if is_over or failure:
             self._end(trial.number, stop=True, failed=failure is not None)
             return failure, True
+        trial.log.add(report.metrics, trial.step + 1 if report.step is None else report.step)
         trial.saved = report if report.checkpoint else None
         if step is not None:
             trial.step = step

@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import json
 import os
+import re
 import shutil
 from collections.abc import Mapping
 from contextlib import suppress
@@ -19,6 +20,10 @@ from ripieno.run_logging.log_functions import normalize_file_name
 
 RECORDS, ARTIFACTS = "logged.jsonl", "artifacts"
 STAMPS = "data-files.jsonl"
+REPORTS = "reported.jsonl"
+"""The records of trials' reports. They have their own file because MLflow gets them by trial, and not for all."""
+
+_CHILD = re.compile(rb'\{"child": "([\w-]+)"')
 SNIFF_BYTES = 1 << 13
 """A file that starts with this much UTF-8 without NUL counts as text, in which secrets are hidden."""
 
@@ -28,13 +33,18 @@ class UserLog:
 
     def __init__(self, folder: Path) -> None:
         self._folder, self._lock = folder, Lock()
-        self._separator = b"\n" if _ends_within_line(folder / RECORDS) else b""
+        self._separators = {name: b"\n" for name in (RECORDS, REPORTS) if _ends_within_line(folder / name)}
         self._stamps: set[str] = set()
 
     def add(self, source: str, record: Mapping[str, Any], file: IO[bytes] | None) -> None:
         """Store a record of the process `source`, after its file. Raises OSError, or ValueError for a bad name."""
         if STAMPS_FIELD in record:
             self._store_stamps({hide_secrets(json.dumps(stamp)) for stamp in record[STAMPS_FIELD]})
+            return
+        if "points" in record:
+            names = {name: hide_secrets(name) for name in {point[0] for point in record["points"]}}
+            points = [(names[name], *rest) for name, *rest in record["points"]]
+            self._append(REPORTS, {"child": record["child"], "attempt": record["attempt"], "points": points})
             return
         stored = {"source": source, **record}
         for kind in stored.keys() & {"metrics", "params", "tags"}:
@@ -43,9 +53,11 @@ class UserLog:
         if "file" in stored:
             stored["file"] = normalize_file_name(hide_secrets(stored["file"]))
             self._store_file(self._folder / ARTIFACTS / stored["file"], file)
-        with self._lock, (self._folder / RECORDS).open("ab") as records:
-            records.write(self._separator + json.dumps(stored).encode() + b"\n")
-            self._separator = b""
+        self._append(RECORDS, stored)
+
+    def _append(self, name: str, record: Mapping[str, Any]) -> None:
+        with self._lock, (self._folder / name).open("ab") as records:
+            records.write(self._separators.pop(name, b"") + json.dumps(record).encode() + b"\n")
 
     def _store_stamps(self, lines: set[str]) -> None:
         """Append the new stamps. Each starts its line, because a kill may have cut the one before."""
@@ -81,6 +93,26 @@ def read_records(folder: Path, offset: int, limit: int) -> tuple[list[dict[str, 
                 except ValueError:
                     continue
     return records, offset
+
+
+def index_reports(folder: Path, offset: int) -> tuple[list[tuple[str, int]], int]:
+    """Return the trial's key and the byte offset of each record in `REPORTS` from an offset, and the next offset."""
+    found = []
+    with suppress(FileNotFoundError), (folder / REPORTS).open("rb") as file:
+        file.seek(offset)
+        while (line := file.readline()).endswith(b"\n"):
+            if child := _CHILD.match(line):
+                found.append((child[1].decode(), offset))
+            offset += len(line)
+    return found, offset
+
+
+def read_report(folder: Path, offset: int) -> dict[str, Any]:
+    """Return the record at an offset of `REPORTS`. It is empty if a kill has cut it."""
+    with suppress(ValueError), (folder / REPORTS).open("rb") as file:
+        file.seek(offset)
+        return dict(json.loads(file.readline()))
+    return {}
 
 
 def read_stamps(folder: Path) -> dict[str, set[FileStamp]]:

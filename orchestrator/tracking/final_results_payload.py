@@ -37,6 +37,9 @@ class ModelFiles(msgspec.Struct, frozen=True):
 CHILD = "ripieno.child"
 """The tag in MLflow that holds a child's key."""
 
+STATUS = "ripieno.status"
+"""The tag with a trial's status in the search's table."""
+
 
 class ParentRun(msgspec.Struct, frozen=True):
     """An MLflow run from whose model this run's model derives. `child` selects one of its nested runs by key."""
@@ -71,7 +74,7 @@ class ChildRun(msgspec.Struct, frozen=True):
 
 
 class ChildSource(Protocol):
-    """The numbered parts of a run that get their nested MLflow runs as they end.
+    """The numbered parts of a run that get nested MLflow runs while it is in progress.
 
     Attributes:
         backlog_limit: If more are still unsent when the run ends, they are left to `track sync`.
@@ -84,6 +87,9 @@ class ChildSource(Protocol):
 
     def describe(self, number: int) -> ChildRun | None:
         """Return one of them, or None if it is running again."""
+
+    def describe_running(self) -> list[ChildRun]:
+        """Return those that are running, with the parameters that will not change."""
 
 
 class FinalRecord(msgspec.Struct, frozen=True):

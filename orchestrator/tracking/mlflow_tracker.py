@@ -20,7 +20,13 @@ from ripieno.orchestrator.storage.mlflow_uris import TRACKING_VARIABLE, choose_r
 from ripieno.orchestrator.storage.run_lookup import format_sync_command
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.storage.user_logged_data import ARTIFACTS
-from ripieno.orchestrator.tracking.final_results_payload import ChildSource, FinalRecord, ModelFiles, save_final
+from ripieno.orchestrator.tracking.final_results_payload import (
+    ChildRun,
+    ChildSource,
+    FinalRecord,
+    ModelFiles,
+    save_final,
+)
 from ripieno.orchestrator.tracking.metrics_from_events import Entry, EntrySampler, Point
 from ripieno.orchestrator.tracking.mlflow_destination import EXPORT_CLUSTER_VARIABLE, Destination
 from ripieno.orchestrator.tracking.mlflow_writer_connection import (
@@ -32,6 +38,7 @@ from ripieno.orchestrator.tracking.mlflow_writer_connection import (
     Message,
     ModelReady,
     Report,
+    RunningChildren,
     SystemMetrics,
     WriterConnection,
 )
@@ -107,6 +114,8 @@ class Tracker:
         self._unsent: list[int] = []  # of the source's children
         self._children = 0  # sent ones
         self._children_sent_s = 0.0
+        self._running_sent_s = 0.0
+        self._started: dict[str, ChildRun] = {}  # those that the writer takes for running
         self._error = ""
         self._sync_options = ""
         self._zero_ms = 0  # Unix time of the run's start
@@ -156,7 +165,7 @@ class Tracker:
         self._error = item
 
     def follow(self, source: ChildSource | None) -> None:
-        """Log the source's nested runs as they end, starting with those that already have."""
+        """Log the source's nested runs, starting with those that have ended."""
         self._source = source
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
@@ -165,6 +174,8 @@ class Tracker:
             self._unsent.extend(self._source.list_ended(is_over=False))
             if self._children < PROMPT_CHILDREN or time.monotonic() - self._children_sent_s >= HAND_OVER_S:
                 self._send_children(self._patience_s)
+            if time.monotonic() - self._running_sent_s >= HAND_OVER_S:
+                self._send_running(self._source)
         entry = self._sampler.sample_entry(batch, actions)
         if entry is not None:
             self._entries.append(entry)
@@ -192,6 +203,8 @@ class Tracker:
         """
         self._hand_over()
         self._send_children(timeout_s, is_over=final.outcome != "interrupted")
+        if self._source is not None:
+            self._send_running(self._source)
         ended_ms = final.ended_ms or round(time.time() * 1000)
         usage = usage_tags.get(self._run, {}).copy()
         final = structs.replace(final, tags={**final.tags, **read_queue_tags(), **usage}, ended_ms=ended_ms)
@@ -199,7 +212,7 @@ class Tracker:
         models = sum(child.model is not None for child in final.children)
         export_s = (EXPORT_S if final.model else 0.0) + _measure_uploads(self._hello.folder, final) / UPLOAD_BYTES_PER_S
         limit = self._choose_backlog_limit(final.outcome)
-        export_s += CHILD_S * min(self._children, limit or self._children)
+        export_s += CHILD_S * (min(self._children, limit or self._children) + len(self._started))
         answer = self._send_goodbye(Goodbye(final, timeout_s + MODEL_S * models, export_s, limit))
         missing = self._list_missing(answer)
         identity = load_identity(self._hello.folder, self._hello.uri)
@@ -233,6 +246,16 @@ class Tracker:
                 return
             del self._unsent[:HAND_OVER_CHILDREN]
             self._children += len(children)
+            for child in children:
+                self._started.pop(child.key, None)
+
+    def _send_running(self, source: ChildSource) -> None:
+        """Pass on the running nested runs that are new to the writer, or have changed."""
+        if running := source.describe_running():
+            self._running_sent_s = time.monotonic()
+        children = [child for child in running if self._started.get(child.key) != child]
+        if children and self._offer(RunningChildren(children)):
+            self._started.update((child.key, child) for child in children)
 
     def _choose_backlog_limit(self, outcome: str) -> int | None:
         if self._source is None or self._hello.catching_up:

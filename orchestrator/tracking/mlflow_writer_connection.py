@@ -157,6 +157,12 @@ class SystemMetrics(msgspec.Struct, frozen=True, tag=True):
     points: list[Point]
 
 
+class RunningChildren(msgspec.Struct, frozen=True, tag=True):
+    """Nested runs that have started, continued or got more parameters."""
+
+    children: list[ChildRun]
+
+
 class Children(msgspec.Struct, frozen=True, tag=True):
     """Nested runs that have ended. Each replaces an earlier one with its key."""
 
@@ -209,7 +215,9 @@ class CheckAccess(msgspec.Struct, frozen=True, tag=True):
     timeout_s: float
 
 
-Message = Hello | Entries | SystemMetrics | Children | ModelReady | Goodbye | Report | CheckAccess | Problem
+Message = (
+    Hello | Entries | SystemMetrics | Children | RunningChildren | ModelReady | Goodbye | Report | CheckAccess | Problem
+)
 
 
 _encoder = msgspec.msgpack.Encoder(enc_hook=to_wire)

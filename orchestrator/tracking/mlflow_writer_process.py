@@ -45,6 +45,7 @@ from ripieno.orchestrator.tracking.mlflow_writer_connection import (
     Inbox,
     ModelReady,
     Report,
+    RunningChildren,
     SystemMetrics,
     encode_frame,
 )
@@ -232,6 +233,8 @@ class Writer:
         self._try("what the task logged", lambda: _send_user_records(records, inf))
         if self._backlog:
             self._try("the trials", self._finish_backlog)
+        if (search := get_section(started.spec, "search")).get("objective") or search.get("command"):
+            self._try("the unfinished trials", self._backlog.end_running)
         if final.params:  # those that the task has logged take precedence
             self._try("the learning rate", lambda: run.add_params(final.params))
         parents = [*final.parents, *(ParentRun(run.run_id, child.key) for child in final.children if child.model)]
@@ -297,10 +300,18 @@ class Writer:
         return ""
 
     def _send_backlog(self) -> None:
-        """Log trials until other messages have waited for `BACKLOG_S`, or the run has ended."""
+        """Log running and ended trials until other messages have waited for `BACKLOG_S`, or the run has ended."""
         until_s = time.monotonic() + BACKLOG_S
         inbox = self._inbox
-        self._backlog.send(lambda: inbox.ends_within(0.0) or (time.monotonic() >= until_s and inbox.wait_for_more(0.0)))
+
+        def should_pause() -> bool:
+            return inbox.ends_within(0.0) or (time.monotonic() >= until_s and inbox.wait_for_more(0.0))
+
+        while not should_pause():
+            has_sent_running = self._backlog.send_running()
+            is_idle = not (self._backlog.send_ended() or has_sent_running)
+            if is_idle and (not self._backlog.has_running or inbox.wait_for_more(BACKLOG_S)):
+                return
 
     def _register(self, run: MlflowRun, name: str, run_name: str, folder: Path, model: ModelFiles) -> None:
         from ripieno.orchestrator.tracking.model_registration import register
@@ -341,6 +352,8 @@ class Writer:
                     pending.extend(message.points)
                 elif isinstance(message, Children):
                     self._backlog.add(message.children)
+                elif isinstance(message, RunningChildren):
+                    self._backlog.add_running(message.children)
                 elif isinstance(message, ModelReady):
                     with contextlib.suppress(Exception):  # tried again after the run has been ended
                         self._exported = _export_model(run, message.model, paths, self._task_files)

@@ -21,7 +21,7 @@ from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.tracking.mlflow_searches import FINAL_MODEL, has_logged_models
 from ripieno.orchestrator.tracking.model_linking import link_model
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
-from ripieno.orchestrator.tracking.nested_mlflow_runs import TrialRuns
+from ripieno.orchestrator.tracking.nested_mlflow_runs import TrialRuns, is_same_param
 
 PROGRESS = "mlflow-logged.json"
 RECORDS_PER_BATCH = 1000
@@ -119,7 +119,7 @@ class UserRecords:
         for record in records:
             for name, value in ((sanitize_name(name), value) for name, value in record["params"].items()):
                 first = known[name] if name in known else new.setdefault(name, value)
-                if first != value and not record.get("unless_set"):
+                if not is_same_param(first, value) and not record.get("unless_set"):
                     self.rejected[f"a second value of the parameter {name}"] = None
         self._send_strings(run, "params", [Param(*pair) for pair in new.items()])
 

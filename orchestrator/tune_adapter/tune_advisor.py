@@ -78,6 +78,11 @@ class TuneAdvisor:
         self._idle_since_s = inf  # the first request that found no trial, while none was running
 
     @property
+    def changes_configs(self) -> bool:
+        """Whether the scheduler is known to give a started trial another configuration."""
+        return isinstance(self.lifecycle.user.scheduler, PopulationBasedTraining | PopulationBasedTrainingReplay)
+
+    @property
     def failure(self) -> tuple[str, BaseException] | None:
         return self.lifecycle.user.failure
 

@@ -15,7 +15,7 @@ from threading import Lock
 from typing import IO, Any
 
 from ripieno.cluster.log_streaming import OUTPUT_ENV, SOURCE_ENV, OutputConnection
-from ripieno.cluster.log_streaming.log_sender import DATA, MAX_FRAME_BYTES, RECORD
+from ripieno.cluster.log_streaming.log_sender import DATA, MAX_FRAME_BYTES, RECORD, SYNC
 from ripieno.run_logging import log_to
 
 _attached = ExitStack()
@@ -48,6 +48,14 @@ def attach_to_run() -> None:
     with suppress(OSError, ValueError, RuntimeError):  # stderr is not a file
         faulthandler.enable(all_threads=False)
     sys.breakpointhook = _skip_breakpoint
+
+
+def send_and_wait(record: Mapping[str, Any], file: IO[bytes] | None) -> None:
+    """Send a record of a launched process, and wait until the engine has stored it."""
+    if OUTPUT_ENV in os.environ:
+        _send(record, file)
+        connection, _ = _connect(os.getpid())
+        connection.send(SYNC)
 
 
 def _send(record: Mapping[str, Any], file: IO[bytes] | None) -> None:

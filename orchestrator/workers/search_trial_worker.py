@@ -42,7 +42,9 @@ from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
 from ripieno.orchestrator.workers.host_labels import describe_host
+from ripieno.orchestrator.workers.output_capture import send_and_wait
 from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings, serve_work
+from ripieno.run_logging.scope import get_run_destination
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.spec import Search, Spec
@@ -62,6 +64,7 @@ def build_objective_settings(spec: Spec, started: Started, tracking: Mapping[str
 
     search, files = spec.search, RunFolder(Path(started.folder, spec.state, started.run))
     assert search is not None
+    has_trial_runs = spec.tracking.enabled and spec.tracking.trial_runs != "none"
     return ObjectiveSettings(
         search.objective or "",
         _build_command_settings(spec, search, files, started.folder, tracking) if search.command else None,
@@ -80,6 +83,7 @@ def build_objective_settings(spec: Spec, started: Started, tracking: Mapping[str
         sweep=SweepSettings(search.metric, search.wandb.nested) if search.wandb else None,
         variables=describe_connection() | (REFUSE_RAY_TRAIN if get_grant_channel() else {}),
         values_folder=str(locate_values(spec.storage, files)),
+        logs_reports=has_trial_runs and behaviors.logs_reported_curves(spec.behavior),
     )
 
 
@@ -134,7 +138,8 @@ def make_debug_executor(spec: Spec, started: Started, values: Values) -> Execute
 
         values.put(ref, {"bytes": torch.frombuffer(bytearray(data), dtype=torch.uint8)})
 
-    executor = ObjectiveExecutor(build_objective_settings(spec, started), read, write, in_process=True)
+    settings = build_objective_settings(spec, started)
+    executor = ObjectiveExecutor(settings, read, write, in_process=True, destination=get_run_destination())
 
     def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         try:
@@ -185,7 +190,9 @@ def serve(argument: str) -> None:
         WorkerSession(
             worker.endpoint, worker.name, slots=worker.slots, labels=describe_host(), share=worker.share
         ) as session,
-        closing(ObjectiveExecutor(objective, read, write, checkpoints=checkpoints)) as executor,
+        closing(
+            ObjectiveExecutor(objective, read, write, checkpoints=checkpoints, destination=send_and_wait)
+        ) as executor,
     ):
         for _ in range(threads):
             Thread(target=work, name="trials", daemon=True).start()

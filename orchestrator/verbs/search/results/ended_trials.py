@@ -1,13 +1,15 @@
-"""The nested MLflow runs of a search over a function or command, as its trials end."""
+"""The nested MLflow runs of a search over a function or command, as its trials run and end."""
 
 from __future__ import annotations
 
+from ripieno import behaviors
 from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.models.trial_table_rows import format_config_value
 from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking import ChildRun
 from ripieno.orchestrator.tracking.failure_tags import CAUSE
+from ripieno.orchestrator.tracking.final_results_payload import STATUS
 from ripieno.orchestrator.verbs.search.strategy.objective_function_search import ObjectiveTrials
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status
 
@@ -16,9 +18,9 @@ BACKLOG_LIMIT = 100
 
 
 class EndedTrials:
-    """A `ChildSource` of the trials that have ended. One that is continued is listed again when it ends again.
+    """A `ChildSource` of trials. One that is continued is listed again when it ends again.
 
-    A paused trial is not listed, because its configuration may change and MLflow's parameters cannot.
+    A paused trial does not count as ended, because its configuration may change and MLflow's parameters cannot.
     Cost: O(running trials) per call of `list_ended`.
     """
 
@@ -26,6 +28,8 @@ class EndedTrials:
         self._strategy = strategy
         self._seen = len(strategy.settings.earlier)
         self._running: set[int] = set()
+        self._is_tune = bool(spec.search and spec.search.advisor == "tune")
+        self._is_optuna = bool(spec.search and spec.search.is_optuna) and not self._is_tune
         is_default = spec.tracking.trial_runs == "auto" and spec.tracking.uri is None
         self.backlog_limit = BACKLOG_LIMIT if is_default else None
 
@@ -40,6 +44,19 @@ class EndedTrials:
 
     def describe(self, number: int) -> ChildRun | None:
         return build_trial_run(self._strategy, number) if self._has_ended(number) else None
+
+    def describe_running(self) -> list[ChildRun]:
+        state = self._strategy.progress
+        advisor = getattr(self._strategy, "advisor", None)
+        may_change = self._strategy.settings.needs_checkpoints or getattr(advisor, "changes_configs", self._is_tune)
+        children = []
+        for number in sorted(self._running):
+            trial = state.trials[number]
+            names = () if may_change else trial.distributions if self._is_optuna else trial.config
+            params = {name: format_config_value(value) for name, value in trial.config.items() if name in names}
+            tags = {STATUS: Status.RUNNING.value}
+            children.append(ChildRun(f"trial-{number}", f"trial {number}", params, [], trial.began_s, tags=tags))
+        return children
 
     def _has_ended(self, number: int) -> bool:
         trial = self._strategy.progress.trials.get(number)
@@ -64,6 +81,8 @@ def build_trial_run(strategy: ObjectiveTrials, number: int, *, is_kept: bool = F
     if trial.score > WORST and metrics[-1:] != [(metric, value, last)]:
         last += bool(metrics)
         metrics.append((metric, value, last))
+    if behaviors.logs_reported_curves(strategy.settings.behavior) and number >= len(strategy.settings.earlier):
+        del metrics[:-1]  # its worker has logged the curves
     metrics += [(name, other, last) for name, other in trial.others.items()]
     params = {"status": trial.status.value} if is_kept else {}
     params |= {name: format_config_value(chosen) for name, chosen in trial.config.items()}
@@ -75,5 +94,5 @@ def build_trial_run(strategy: ObjectiveTrials, number: int, *, is_kept: bool = F
         trial.began_s,
         max(trial.began_s, trial.ended_s),
         outcome="failed" if trial.status in (Status.FAILED, Status.DIVERGED) else "done",
-        tags={"ripieno.status": trial.status.value, CAUSE: trial.cause},
+        tags={STATUS: trial.status.value, CAUSE: trial.cause},
     )
