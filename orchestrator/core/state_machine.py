@@ -146,6 +146,9 @@ class Core:
                 state.actions.completed.extend(due)
                 state.actions.rows.extend(strategy.tell(due))
             self._ask()
+            if self.choices.is_pending and not placement.attempts:
+                self.choices.await_pending()
+                self._ask()
             settle_rounds(state, strategy, self.quorum, requested=True)
             if not state.due:
                 break

@@ -28,6 +28,7 @@ from ripieno.orchestrator.running.advisor_attachment import attach_advisor
 from ripieno.orchestrator.running.callback_runner import CallbackRunner
 from ripieno.orchestrator.running.checkpoint_freeing import free_checkpoints, remove_checkpoints
 from ripieno.orchestrator.running.checkpoint_writing import CheckpointFiles, ModelWriter
+from ripieno.orchestrator.running.choice_threads import attach_choice_threads
 from ripieno.orchestrator.running.client_state_spill import ClientStateSpill
 from ripieno.orchestrator.running.command_code_watch import CommandCodeWatch
 from ripieno.orchestrator.running.engine_event_loop import Engine, freeze_gc, reconcile, run_now
@@ -411,11 +412,14 @@ def _drive_core(
     federate = run.spec.federate  # client state leaves memory with snapshots, whose cost then grows with the interval
     spills = federate and federate.keeps_client_values and federate.part <= RARELY_SAMPLED
     interval = SnapshotInterval(run.spec.times.snapshot_s or (SPILL_INTERVAL_S if spills else None))
+    search = run.spec.search
+    has_threads = search is not None and isinstance(pool, RemotePool)
     inbox = OrderInbox(run, core)
     watching = [inbox, *watching]
     with (
         inbox.watch(pool.interrupt),
         publish_trials(run.spec, run.files, core.strategy) as publishers,
+        attach_choice_threads(core.choices, pool.interrupt, is_enabled=has_threads) as threads,
         attach_advisor(run, core.strategy, pool, stop, is_resumed=bool(resumed_on)) as is_stopped_for_advisor,
         ThreadPoolExecutor(1, thread_name_prefix="snapshot") as writer,
         free_checkpoints(run, core) as sweepers,
@@ -434,6 +438,8 @@ def _drive_core(
             core, pool, run.journal, run.values, run.snapshots, interval.is_due, watching, on_snapshot, background
         )
         engine.statistics = statistics
+        if search and search.advisor == "tune":  # its searcher can only be pickled while it is idle
+            engine.snapshot_due = lambda batch: interval.is_due(batch) and not threads.postpones_snapshot()
         engine.take_orders = inbox.take
         if federate and federate.own_training:
             engine.client_states = ClientStateSpill(run.values)

@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from time import monotonic, sleep
 from types import SimpleNamespace
 from typing import Any
 
@@ -18,6 +19,8 @@ from ripieno.orchestrator.search_objectives.python_values import PythonValues, t
 from ripieno.orchestrator.search_objectives.trial_api import UNNAMED, Report, TrialLink, find_link
 from ripieno.orchestrator.searching.optuna_adapter import to_scalar
 from ripieno.private_names import get_private
+
+POLL_S, MAX_POLL_S = 0.005, 1.0  # between them, a trial pauses for a quarter of its wait so far
 
 
 @dataclass
@@ -34,8 +37,15 @@ class RemoteStudyObjective:
 
 
 def _call(link: TrialLink, name: str, *arguments: Any, **options: Any) -> Any:
-    """Call a method of the advisor or of the study's storage, and return or raise as it does."""
+    """Call a method of the advisor or of the study's storage, and return or raise as it does.
+
+    While the call is in progress, the advisor replies with a ticket in the place of the error.
+    """
+    began_s = monotonic()
     result, error = load_text(link.ask(dump_text((name, arguments, options))))
+    while isinstance(ticket := error, int):
+        sleep(min(MAX_POLL_S, max(POLL_S, (monotonic() - began_s) / 4)))
+        result, error = load_text(link.ask(dump_text(("redeem", [ticket], {}))))
     if error is not None:
         raise error
     return result

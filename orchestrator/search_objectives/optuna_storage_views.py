@@ -67,12 +67,18 @@ def _describe_outage(error: Exception) -> str | None:
 
 
 def replace_storage(study: optuna.Study, storage: Any) -> optuna.Study:
-    """Return a study with the same sampler and pruner, in which `stop` works as it does inside `optimize`."""
+    """Return a study with the same sampler and pruner, in which `stop` works on any thread as in `optimize`."""
     study = copy(study)
     set_private(study, "_storage", storage)
     set_private(study, "_stop_flag", False)
-    set_private(study, "_thread_local.in_optimize_loop", True)
+    set_private(study, "_thread_local", SimpleNamespace(in_optimize_loop=True, cached_all_trials=None))
     return study
+
+
+def is_bound_to_thread(storage: Any) -> bool:
+    """Return True for a SQLite database in memory, which other threads cannot see."""
+    engine = getattr(getattr(storage, "_backend", storage), "engine", None)
+    return type(getattr(engine, "pool", None)).__name__ in ("SingletonThreadPool", "StaticPool")
 
 
 def has_unclaimed_points(study: optuna.Study, running: list[int], last_id: int) -> bool:

@@ -27,6 +27,7 @@ class Request(NamedTuple):
         status: With "end": "done", "stopped" or "failed".
         cause: The reason for a failure.
         values: The trial's final value of each objective, if it has them all.
+        is_alone: No other trial is running, so the advisor may take its time. Its answer must not be pending.
     """
 
     kind: Literal["ask", "start", "tell", "end"]
@@ -37,6 +38,7 @@ class Request(NamedTuple):
     status: str = ""
     cause: str = ""
     values: Sequence[float] = ()
+    is_alone: bool = True
 
 
 class Advice(Struct, omit_defaults=True):
@@ -54,6 +56,8 @@ class Advice(Struct, omit_defaults=True):
         details: Additions to the trial's row in the table.
         notes: What the advisor needs to recover this call after a crash.
         failure: The reason why the run cannot continue.
+        is_pending: To "ask" and "end": the answer is being computed in the `Background`. The request is repeated in
+            later event batches, also after a resume.
     """
 
     demand: int = 0
@@ -66,6 +70,7 @@ class Advice(Struct, omit_defaults=True):
     details: TrialDetails | None = None
     notes: str = ""
     failure: str = ""
+    is_pending: bool = False
 
 
 class AdvisedRun(NamedTuple):

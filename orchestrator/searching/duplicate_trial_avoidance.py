@@ -9,7 +9,7 @@ from typing import Protocol, TypeAlias
 import msgspec
 
 from ripieno.orchestrator.core.event_and_action_types import Json
-from ripieno.orchestrator.core.journaled_choices import recall_config
+from ripieno.orchestrator.core.journaled_choices import Sample, poll_config, recall_config
 from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.searcher_interface import Scope, TrialRecord
 from ripieno.orchestrator.searching.space_discretization import get_combination
@@ -58,7 +58,7 @@ class Proposals:
         return self.trials - len(added)
 
     def next(self, started: Configs, list_history: Callable[[], Sequence[TrialRecord]] = tuple) -> int | None:
-        """Start a trial and return its number; None once all trials have started."""
+        """Start a trial and return its number; None once all have started, and while a slow sampler is at work."""
         trial = len(started)
         if trial == self.trials:
             return None
@@ -67,7 +67,17 @@ class Proposals:
             return trial
         if self._started != trial:  # the searcher's state was replaced, or a trial was added
             self._keys = self._tried.union(_key(config) for n, config in enumerate(started) if n not in self._added)
-        started.append(recall_config(trial, lambda: dict(self._sample_new(started, list_history()))))
+
+        def prepare() -> Sample:
+            configs, history = [*started], list_history()
+            return lambda: dict(self._sample_new(configs, history))
+
+        if not getattr(self._draw, "is_slow", False):
+            started.append(recall_config(trial, lambda: dict(self._sample_new(started, list_history()))))
+        elif (config := poll_config(trial, prepare)) is None:
+            return None
+        else:
+            started.append(config)
         self._keys.add(_key(started[-1]))
         self._started = trial + 1
         return trial

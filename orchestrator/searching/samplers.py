@@ -71,6 +71,8 @@ class ModelBasedSampler:
     also sees at most `newest` trials of the Pareto front. The cost of a sample is therefore bounded.
     """
 
+    is_slow = True  # `Proposals` calls it in the background
+
     def __init__(self, suggest: Suggest, startup: int, newest: int, running: int = RUNNING) -> None:
         self._suggest, self._startup, self._newest = suggest, startup, newest
         self._running = running

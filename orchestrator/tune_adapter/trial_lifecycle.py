@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from math import inf
 from types import SimpleNamespace
 from typing import Any
@@ -81,6 +81,8 @@ class TrialLifecycle:
         user = self.user
         while len(trials.pending) < plan.max_pending and len(trials.live) < plan.max_live:
             is_known_to_wait = user.recorded is not None and not user.recorded.get("suggest")
+            if is_known_to_wait and user.recall("pending", None):  # the searcher sees its calls in the same order
+                self._suggest(format_trial_id(len(trials.all)))
             if trials.is_complete or user.failure or is_known_to_wait:
                 return
             trial_id = format_trial_id(len(trials.all))
@@ -98,6 +100,14 @@ class TrialLifecycle:
             trials.all.append(trial)
             trials.is_complete = len(trials.all) >= plan.most
             self.queue_trial(trial)
+
+    def await_searcher(self) -> None:
+        """Wait until the searcher is idle, and keep a suggestion that it has made."""
+        queue = self.user.searcher_queue
+        queue.join()
+        if queue.suggestion:
+            self.trials.suggested = queue.suggestion.result()
+            queue.suggestion = None
 
     def queue_trial(self, trial: TuneTrial) -> None:
         self._set_trial_status(trial, trial.PENDING)
@@ -133,7 +143,7 @@ class TrialLifecycle:
         if decision == TrialScheduler.STOP:
             result["done"] = True
         elif not trial.is_told and self._has_metric(flat):
-            user.call(user.searcher.on_trial_result, trial.trial_id, flat)
+            user.call_searcher(user.searcher.on_trial_result, trial.trial_id, flat)
         self.notify("on_trial_result", trial=trial, result=result)
         trial.update_last_result(result)
         return decision
@@ -168,6 +178,7 @@ class TrialLifecycle:
 
     @property
     def search_alg(self) -> Any:
+        self.user.searcher_queue.join()
         return SimpleNamespace(searcher=self.user.searcher)
 
     def get_trials(self) -> list[TuneTrial]:
@@ -218,7 +229,11 @@ class TrialLifecycle:
         if trials.resolved:
             return trials.resolved[0]
         if trials.suggested is None:
-            trials.suggested = self.user.call(searcher.suggest, trial_id)
+            queue = self.user.searcher_queue
+            earlier = queue.suggestion
+            trials.suggested = queue.take_suggestion(partial(self.user.call, searcher.suggest, trial_id))
+            if queue.suggestion not in (None, earlier):
+                self.user.recall("pending", True)
         if not isinstance(config := trials.suggested, dict):
             return config
         if isinstance(searcher, VariantSearcher):
@@ -245,15 +260,20 @@ class TrialLifecycle:
     def _tell_searcher(self, trial: TuneTrial, result: Any = None, *, error: bool = False) -> None:
         if not trial.is_told:
             trial.is_told = True
-            self.user.call(self.user.searcher.on_trial_complete, trial_id=trial.trial_id, result=result, error=error)
+            self.user.call_searcher(
+                self.user.searcher.on_trial_complete, trial_id=trial.trial_id, result=result, error=error
+            )
         elif trial.is_foreign and result:
-            searcher = getattr(self.user.searcher, "searcher", self.user.searcher)
-            try:
-                searcher.add_evaluated_point(trial.evaluated_params, result[searcher.metric])
-            except Exception:  # the method is optional
-                warnings.warn(
-                    f"{type(searcher).__name__} lacks the results of the last trials before a crash", stacklevel=2
-                )
+            self.user.call_searcher(self._add_foreign_result, trial, result)
+
+    def _add_foreign_result(self, trial: TuneTrial, result: Any) -> None:
+        searcher = getattr(self.user.searcher, "searcher", self.user.searcher)
+        try:
+            searcher.add_evaluated_point(trial.evaluated_params, result[searcher.metric])
+        except Exception:  # the method is optional
+            warnings.warn(
+                f"{type(searcher).__name__} lacks the results of the last trials before a crash", stacklevel=2
+            )
 
     def _has_metric(self, flat: Mapping[str, Any]) -> bool:
         metric = getattr(getattr(self.user.searcher, "searcher", self.user.searcher), "metric", None)

@@ -41,7 +41,7 @@ from ripieno.orchestrator.tune_adapter.messages import (
     dump_message,
     load_message,
 )
-from ripieno.orchestrator.tune_adapter.param_space import ParamSpace
+from ripieno.orchestrator.tune_adapter.param_space import ParamSpace, VariantSearcher
 from ripieno.orchestrator.tune_adapter.result_analysis import TrialAnalysis
 from ripieno.orchestrator.tune_adapter.result_unpickling import load_with_stand_ins
 from ripieno.orchestrator.tune_adapter.trial_lifecycle import TrialLifecycle, TrialPlan
@@ -127,6 +127,7 @@ class TuneAdvisor:
 
     def save(self) -> str:
         lifecycle = self.lifecycle
+        lifecycle.await_searcher()
         numpy_state = np.random.get_state() if self._run else self._numpy_state
         objects = lifecycle.user.save(self._list_shared())
         state = SavedState(lifecycle.trials, self._state, self.random_state, numpy_state, objects)
@@ -151,6 +152,7 @@ class TuneAdvisor:
         return TrialAnalysis(self._record_experiment(), self.lifecycle.root, self.lifecycle.trials.all)
 
     def close(self, *, is_finished: bool) -> None:
+        self.lifecycle.await_searcher()
         if is_finished:
             self.lifecycle.stop_all()
         self.lifecycle.user.notify("on_experiment_end", trials=self.lifecycle.trials.all)
@@ -179,9 +181,13 @@ class TuneAdvisor:
             advice.demand = self._count_demand()
             return advice
         handle = {"ask": self._choose, "tell": self._receive, "end": self._end}[request.kind]
+        queue = user.searcher_queue
+        queue.in_place = isinstance(user.searcher, VariantSearcher) or (request.is_alone and request.kind != "tell")
+        queue.was_pending = False
         with self._use_own_generator():
             lifecycle.notify("on_step_begin")
             advice = handle(request)
+            queue.in_place |= request.is_alone and advice.reply == END
             if user.recall("stop_all", bool(user.call(user.stopper.stop_all))):
                 lifecycle.stop_all()
             if not request.is_over:
@@ -190,6 +196,7 @@ class TuneAdvisor:
             lifecycle.notify("on_step_end")
         answers = {kind: values for kind, values in user.answers.items() if any(values)}
         advice.notes = self._make_codec().dump(answers) if answers else ""
+        advice.is_pending = request.kind == "ask" and advice.trial < 0 and queue.was_pending
         advice.released = self._release_checkpoints()
         advice.demand = self._count_demand()
         return advice

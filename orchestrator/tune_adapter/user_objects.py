@@ -12,6 +12,7 @@ from typing import Any
 from ray.tune import logger
 
 from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes, load_bytes
+from ripieno.orchestrator.tune_adapter.searcher_queue import SearcherQueue
 
 ROLES = ("searcher", "scheduler", "stopper")
 
@@ -31,6 +32,7 @@ class UserObjects:
 
     def __init__(self, searcher: Any, scheduler: Any, stopper: Any, callbacks: Sequence[Any]) -> None:
         self.searcher = searcher
+        self.searcher_queue = SearcherQueue()
         self.scheduler = scheduler
         self.stopper = stopper
         self.callbacks = [*callbacks, *_list_missing_loggers(callbacks)]
@@ -51,6 +53,10 @@ class UserObjects:
             if self.recorded is None:
                 self.failure = self.failure or (name, error)
             return None
+
+    def call_searcher(self, function: Callable[..., Any], *arguments: Any, **options: Any) -> None:
+        """Like `call`, but after the searcher's earlier calls, and perhaps in the background."""
+        self.searcher_queue.send(self.call, function, *arguments, **options)
 
     def recall(self, kind: str, answer: Any) -> Any:
         """Record an answer for the journal and return it, or return the journaled one in its place."""

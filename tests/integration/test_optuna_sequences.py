@@ -2,7 +2,6 @@
 
 from contextlib import closing
 from itertools import count
-from math import inf, nan
 
 import msgspec
 import optuna
@@ -21,24 +20,10 @@ from ripieno.orchestrator.worker_pools.executor_interface import MetricsWithRepo
 from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
 from ripieno.orchestrator.workers.search_trial_worker import build_objective_settings
 from tests.integration.test_search_api import addresses, search  # noqa: F401
+from tests.support.optuna_objectives import discrete, mixed
 from tests.unit.engine.test_objective_search import STARTED
 
 pytestmark = pytest.mark.filterwarnings("ignore::optuna.exceptions.ExperimentalWarning", "ignore::FutureWarning")
-
-
-def mixed(trial):
-    """Conditional parameters, pruning, a constraint, and trials that diverge."""
-    x = trial.suggest_float("x", -2, 2)
-    n = trial.suggest_int("n", 1, 4)
-    if trial.suggest_categorical("kind", ["a", "b"]) == "b":
-        x += trial.suggest_float("shift", 0.01, 1, log=True)
-    trial.set_constraint("large", 0.2 - abs(x))
-    trial.set_user_attr("x", x)
-    for step in range(4):
-        trial.report(x**2 + n / (step + 1), step)
-        if trial.should_prune():
-            raise optuna.TrialPruned
-    return {2: nan, 4: inf}.get(trial.number, x**2 + n / 4)
 
 
 def failing(trial):
@@ -54,11 +39,6 @@ def two_values(trial):
     x = trial.suggest_float("x", 0, 1)
     trial.set_constraint("small", x - 0.8)
     return x, 1 - x + trial.suggest_float("y", 0, 1)
-
-
-def discrete(trial):
-    n = trial.suggest_int("n", 1, 3)
-    return n + trial.suggest_int("m", 0, 2)
 
 
 def run_core(objective, workers=1, interrupts=(), **section):

@@ -1,5 +1,7 @@
 """Objectives written for Optuna alone."""
 
+from math import inf, nan
+
 import optuna
 
 
@@ -71,3 +73,23 @@ def with_lightgbm(trial):
     validation = lightgbm.Dataset(x_test, y_test % 2)
     booster = lightgbm.train(params, lightgbm.Dataset(x, y % 2), 15, [validation], callbacks=[prune])
     return (booster.predict(x_test).round() == y_test % 2).mean()
+
+
+def mixed(trial):
+    """Conditional parameters, pruning, a constraint, and trials that diverge."""
+    x = trial.suggest_float("x", -2, 2)
+    n = trial.suggest_int("n", 1, 4)
+    if trial.suggest_categorical("kind", ["a", "b"]) == "b":
+        x += trial.suggest_float("shift", 0.01, 1, log=True)
+    trial.set_constraint("large", 0.2 - abs(x))
+    trial.set_user_attr("x", x)
+    for step in range(4):
+        trial.report(x**2 + n / (step + 1), step)
+        if trial.should_prune():
+            raise optuna.TrialPruned
+    return {2: nan, 4: inf}.get(trial.number, x**2 + n / 4)
+
+
+def discrete(trial):
+    n = trial.suggest_int("n", 1, 3)
+    return n + trial.suggest_int("m", 0, 2)

@@ -10,7 +10,14 @@ from typing import Any
 
 import msgspec
 
-from ripieno.orchestrator.core.event_and_action_types import Failure, Ref, Result, Work, WorkerAvailability
+from ripieno.orchestrator.core.event_and_action_types import (
+    Actions,
+    Failure,
+    Ref,
+    Result,
+    Work,
+    WorkerAvailability,
+)
 from ripieno.orchestrator.core.journaled_choices import ADVICE, recall
 from ripieno.orchestrator.core.objective_function_trial_requests import (
     MAX_PIECE_CHARS,
@@ -23,6 +30,7 @@ from ripieno.orchestrator.core.objective_function_trial_requests import (
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.advisor_interface import Advice, Advisor, Request
 from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Segment
+from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.orchestrator.verbs.search.strategy.objective_function_search import ObjectiveTrials
 from ripieno.orchestrator.verbs.search.strategy.objective_search_state import (
     ActiveTrial,
@@ -56,6 +64,16 @@ class Conversation(msgspec.Struct):
     is_stopped: bool = False
 
 
+class PendingEnd(msgspec.Struct):
+    """A trial whose process has ended. It is judged once the advisor has answered."""
+
+    trial: int
+    active: ActiveTrial
+    status: Status
+    failure: Failure | None
+    value: float | None
+
+
 class AdvisorState(msgspec.Struct):
     demand: int = 1
     has_no_trial: bool = False  # it has said so, and has heard nothing since
@@ -63,6 +81,8 @@ class AdvisorState(msgspec.Struct):
     checkpoints: dict[str, SavedCheckpoint] = {}  # those that it holds, by reference
     paused: set[int] = set()
     saved: str = ""  # from `Advisor.save`
+    awaits_trial: bool = False  # its last answer to "ask" was pending
+    ending: list[PendingEnd] = []  # oldest first
 
 
 class _AdvisedSearcher:
@@ -108,6 +128,7 @@ class AdvisedTrials(ObjectiveTrials):
         self._is_optuna = is_optuna
         self.advisor: Advisor | None = None
         self._missed: list[tuple[Request, Advice]] = []
+        self._late_metrics: dict[str, float] | None = None  # if this event batch has settled a pending end
 
     def restore_advisor(self, advisor: Advisor, folder: str) -> None:
         """Bring an advisor to the end of the replayed journal."""
@@ -117,6 +138,10 @@ class AdvisedTrials(ObjectiveTrials):
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state = self._state
+        if self._advised.ending:
+            self._check_limits()
+        if self._advised.awaits_trial:
+            self._advised.has_no_trial = False
         items = [*super().ask(idle)]
         if idle.free and not (state.active or state.stopping or self.finished):  # ask again after a pause
             self._advised.has_no_trial = False
@@ -125,15 +150,26 @@ class AdvisedTrials(ObjectiveTrials):
         return items
 
     @property
+    def finished(self) -> bool:
+        return not self._advised.ending and super().finished
+
+    @property
     def wanted_workers(self) -> int:
         active = len(self._state.active)
         return max(1, active if self._state.ended_by else max(active, self._advised.demand))
+
+    def add_actions(self, actions: Actions) -> None:
+        if self._late_metrics is not None:
+            actions.rows.append(self._build_row(self._late_metrics))
+        self._late_metrics = None
+        super().add_actions(actions)
 
     def is_paused(self, number: int) -> bool:
         return number in self._advised.paused
 
     def list_checkpoints(self) -> set[Ref]:
-        return {*super().list_checkpoints(), *map(Ref, self._advised.checkpoints)}
+        ending = (end.active.checkpoint.ref for end in self._advised.ending if end.active.checkpoint)
+        return {*super().list_checkpoints(), *ending, *map(Ref, self._advised.checkpoints)}
 
     @property
     def state(self) -> Any:
@@ -153,7 +189,9 @@ class AdvisedTrials(ObjectiveTrials):
     def _consult(self, request: Request) -> Advice:
         """Return the journaled answer, or else the advisor's. Raises RunFailed."""
         advised = self._advised
-        request = request._replace(is_over=bool(self._state.ended_by))
+        others = (number for number in advised.conversations if number != request.trial)
+        is_alone = not any(number in self._state.active and number not in self._state.queued for number in others)
+        request = request._replace(is_over=bool(self._state.ended_by), is_alone=is_alone)
         advice = msgspec.convert(recall(ADVICE, lambda: msgspec.to_builtins(self._call_advisor(request))), Advice)
         if advice.failure:
             raise RunFailed(advice.failure)
@@ -178,7 +216,9 @@ class AdvisedTrials(ObjectiveTrials):
             return Advice(failure=f"handling trial {request.trial} raised {type(error).__name__}: {error}")
 
     def _ask_for_trial(self) -> int:
-        return self._consult(Request("ask", len(self._state.trials))).trial
+        advice = self._consult(Request("ask", len(self._state.trials)))
+        self._advised.awaits_trial = advice.is_pending
+        return advice.trial
 
     def _queue_segment(self, segment: Segment) -> None:
         state = self._state
@@ -234,8 +274,25 @@ class AdvisedTrials(ObjectiveTrials):
     def _end_trial(
         self, number: int, active: ActiveTrial, status: Status, failure: Failure | None, value: float | None = None
     ) -> None:
-        trial = self._state.trials[number]
         self._advised.conversations.pop(number, None)
+        if not self._settle_end(end := PendingEnd(number, active, status, failure, value)):
+            self._advised.ending.append(end)
+
+    def _check_limits(self) -> None:
+        ending = self._advised.ending
+        while ending and self._settle_end(ending[0]):
+            trial = self._state.trials[ending.pop(0).trial]
+            latest = {f"trial_{self.settings.metric}": self.to_value(trial.score)} if trial.score > WORST else {}
+            self._late_metrics = (self._late_metrics or {}) | latest
+        super()._check_limits()
+
+    def _can_stop_trial(self, number: int) -> bool:
+        return super()._can_stop_trial(number) and all(end.trial != number for end in self._advised.ending)
+
+    def _settle_end(self, end: PendingEnd) -> bool:
+        """Tell the advisor of a trial's end, and then judge the trial. Return False if the answer is pending."""
+        number, active, status, failure, value = msgspec.structs.astuple(end)
+        trial = self._state.trials[number]
         known = {SECONDS: trial.seconds, **trial.others}
         has_others = known.keys() >= self.settings.objectives.keys()
         values = (
@@ -244,9 +301,12 @@ class AdvisedTrials(ObjectiveTrials):
         cause = failure.message if failure else ""
         ending = Status.FAILED if failure else status
         advice = self._consult(Request("end", number, status=ending.value, cause=cause, values=values))
+        if advice.is_pending:
+            return False
         if advice.status == "paused":
             self._advised.paused.add(number)
         if advice.status:
             status, failure = Status.STOPPED, None
             value = value if values else None
         super()._end_trial(number, active, status, failure, value)
+        return True

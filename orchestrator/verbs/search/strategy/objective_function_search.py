@@ -25,6 +25,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkerAvailability,
     WorkResult,
 )
+from ripieno.orchestrator.core.journaled_choices import is_config_pending
 from ripieno.orchestrator.core.objective_function_trial_requests import (
     ENDED,
     METRIC,
@@ -328,7 +329,7 @@ class ObjectiveTrials(SteeredSearch):
             return False  # the searcher could continue a trial that still holds its resources
         while not state.queued:
             if state.ended_by or (segment := self.searcher.next()) is None:
-                self._lacks_trials = True
+                self._lacks_trials = not is_config_pending()
                 return False
             self._lacks_trials = False
             self._queue_segment(segment)
