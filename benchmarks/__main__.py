@@ -27,6 +27,7 @@ BENCHMARKS = {
     "regressions": "four programs under this code and under the previous release, in turn; --part NAME",
     "scalability": "cost per item of every loop whose size users control, at 100 to 10,000 items; --part NAME",
     "search_quality": "architecture search at equal cost, with real training; --part 'MNIST-1D long' or transformers",
+    "search_reading": "time of `show` and `resume` for a killed search of 20,000 trials",
     "search_tables": "searchers on published training results, against Optuna and Syne Tune; --part METHOD or flight",
     "search_throughput": "empty trials/s, against Ray Tune and Optuna; --part function, tune, tune_sizes or NAME",
     "merge_quality": "accuracy of each merge method on models fine-tuned for different Fashion-MNIST tasks",

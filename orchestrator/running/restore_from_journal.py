@@ -21,6 +21,7 @@ from ripieno.orchestrator.replay.journal_replay import (
     restore,
 )
 from ripieno.orchestrator.replay.lost_tensor_recomputation import Recomputation
+from ripieno.orchestrator.running.garbage_collection import collect_rarely
 from ripieno.orchestrator.running.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.running.run_folder_creation import describe_this_machine, end_journal
 from ripieno.orchestrator.running.run_storage_handles import OpenRun
@@ -45,6 +46,7 @@ DATA_CHANGED_NOTE = "the run continues with the changed data, so `ripieno replay
 _log = structlog.get_logger()
 
 
+@collect_rarely()  # collections would take most of the time that a large search's snapshots need
 def restore_core(run: OpenRun, tracker: Tracker | None) -> tuple[Core, Recomputation]:
     """Restore the core from the newest snapshot whose values can be read or recomputed.
 

@@ -1,0 +1,55 @@
+"""The time of `ripieno show` and `ripieno resume` for a large search that was killed. Tracking is off."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+
+import psutil
+
+from benchmarks.harness import Report
+from benchmarks.search_reading.killed_search import NAME, REPORT_S, REPORTS, write_killed_search
+from ripieno.orchestrator.verbs.search.strategy.objective_function_search import PROGRESS_S
+
+RIPIENO = (sys.executable, "-m", "ripieno")
+REPEATS = 5
+WITHIN_S = 200.0
+
+
+def _time_show(project: Path, best: float) -> float:
+    began_s = time.monotonic()
+    shown = subprocess.run([*RIPIENO, "show", NAME], cwd=project, capture_output=True, text=True, check=True)
+    assert f"loss {best:.4g}" in shown.stdout, shown.stdout
+    return time.monotonic() - began_s
+
+
+def _time_resume(project: Path, marker: Path) -> float:
+    """Return the time from the start of the command, which starts Ray, to the first line of a trial."""
+    began_s = time.monotonic()
+    environment = {**os.environ, "RAY_ADDRESS": "local"}
+    with psutil.Popen([*RIPIENO, "resume", NAME], cwd=project, env=environment, stdout=subprocess.DEVNULL) as engine:
+        try:
+            while not marker.exists():
+                if engine.poll() is not None or time.monotonic() > began_s + WITHIN_S:
+                    raise RuntimeError("the resumed search started no trial")
+                time.sleep(0.05)
+            return time.monotonic() - began_s
+        finally:
+            engine.terminate()
+
+
+def measure(*, quick: bool) -> Report:
+    """Measure a search whose trials report once a second."""
+    trials = 1_000 if quick else 20_000
+    with TemporaryDirectory() as folder:
+        project = Path(folder)
+        marker = project / "started"
+        best = write_killed_search(project, marker, trials, round(PROGRESS_S / REPORT_S))
+        show_s = median(_time_show(project, best) for _ in range(REPEATS))
+        row = {"trials": trials, "reports": REPORTS, "show, s": show_s, "resume, s": _time_resume(project, marker)}
+    return Report("search_reading", {"quick": quick, "repeats": REPEATS}, [row])
