@@ -11,6 +11,7 @@ from typing import Any
 from ripieno.orchestrator.ray_tune.result_analysis import SearchAnalysis
 from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.tune_adapter.result_unpickling import load_with_stand_ins
 
 EXPERIMENT_FILE = "ripieno_tuner.pkl"
 
@@ -21,7 +22,7 @@ def is_stored(experiment: Path) -> bool:
 
 def analyze(folder: Path, rows: Sequence[Mapping[str, Any]]) -> SearchAnalysis:
     """Return the analysis of a finished run, given the rows of its trial table."""
-    return SearchAnalysis(pickle.loads((folder.parent / EXPERIMENT_FILE).read_bytes()), RunFolder(folder), rows)
+    return SearchAnalysis(load_with_stand_ins((folder.parent / EXPERIMENT_FILE).read_bytes()), RunFolder(folder), rows)
 
 
 def replace_trainable(trainable: Any, stored: bytes) -> bytes:

@@ -49,8 +49,10 @@ class TrialPublisher:
             self.publish_all()
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
+        if batch.orders:  # an order may change any trial
+            self._rewrite_s = -inf
         self.start_clock(batch.now_s)
-        if self._rewrite_s == inf and (update := self._changes.describe_changes(actions)):
+        if self._rewrite_s == inf and (update := self._changes.describe_changes()):
             self._write(update, is_whole=False)
 
     def publish_all(self) -> None:

@@ -28,6 +28,7 @@ from tests.support.ray_environment import make_ray_home
         ["grid", "spaces", "with_optuna", "with_class", "median"],
         ["seeded_asha", "seeded_median", "with_ray"],
         ["with_hyperopt"],
+        ["two_metrics"],
     ],
 )
 def test_a_script_with_one_changed_line_has_the_trials_and_results_of_tune(tmp_path, names):

@@ -102,6 +102,25 @@ def median():
     return schedule(MedianStoppingRule("training_iteration", grace_period=3, min_samples_required=2))
 
 
+def two_metrics():
+    analysis = tune.run(
+        descend,
+        config={"lr": tune.uniform(0, 1)},
+        search_alg=OptunaSearch(
+            metric="step", mode="max", sampler=optuna.samplers.TPESampler(seed=2, n_startup_trials=3)
+        ),
+        scheduler=ASHAScheduler(metric="loss", mode="min", grace_period=2),
+        num_samples=6,
+        max_concurrent_trials=1,
+        keep_checkpoints_num=2,
+        checkpoint_score_attr="min-step",
+        reuse_actors=True,
+        storage_path=STORAGE,
+        verbose=0,
+    )
+    return tune.ResultGrid(tune.ExperimentAnalysis(analysis.experiment_path, default_metric="loss", default_mode="min"))
+
+
 def cross(config):
     for step in range(1, 13):
         tune.report({"loss": config["lr"] + config["speed"] / step})

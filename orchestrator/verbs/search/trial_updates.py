@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Set
 from dataclasses import replace
 from itertools import islice
 
 import msgspec
 
 from ripieno.orchestrator.core.engine_interfaces import Strategy
-from ripieno.orchestrator.core.event_and_action_types import Actions
 from ripieno.orchestrator.models.trial_table_rows import TrialRow
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.trial_log import TrialUpdate
 from ripieno.orchestrator.verbs.search.objective_function_search_results import build_objective_rows
 from ripieno.orchestrator.verbs.search.preflight_checks import get_trial_defaults
 from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas
-from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import TrialSearch
+from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import Phase, TrialSearch
 from ripieno.orchestrator.verbs.search.strategy.objective_function_search import ObjectiveTrials
 from ripieno.orchestrator.verbs.search.strategy.supernet_search import SupernetSearch
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial
@@ -48,14 +47,11 @@ class TrialChanges:
         update.metadata = self._metadata
         return update
 
-    def describe_changes(self, actions: Actions) -> TrialUpdate | None:
-        """Describe the changes since the last description, after the event batch with these actions."""
+    def describe_changes(self) -> TrialUpdate | None:
+        """Describe the changes since the last description. Call it after each event batch."""
         trials = self._source.trials
         changed = {*islice(reversed(trials.keys()), len(trials) - self._count)}
-        for work in (*(item.work for item in actions.submit), *(item.work for item in actions.completed)):
-            number = work.params.get(self._source.NUMBER)
-            if isinstance(number, int) and number in trials and number not in self._running:
-                changed.add(number)
+        changed |= self._source.list_active() - self._running.keys()
         for number, described_s in self._running.items():
             if trials[number].status is not Status.RUNNING or trials[number].ended_s >= described_s + REFRESH_S:
                 changed.add(number)
@@ -75,8 +71,6 @@ class TrialChanges:
 
 
 class _ObjectiveSource:
-    NUMBER = "trial"  # the parameter of a work item that names its trial
-
     def __init__(self, spec: Spec, strategy: Strategy) -> None:
         assert isinstance(strategy, ObjectiveTrials)
         self._strategy = strategy
@@ -86,30 +80,46 @@ class _ObjectiveSource:
     def trials(self) -> dict[int, Trial]:
         return self._strategy.progress.trials
 
+    def list_active(self) -> Set[int]:
+        return {number for number in self._strategy.progress.active if self.trials[number].status is Status.RUNNING}
+
     def describe(self, numbers: Collection[int], leaders: Collection[int]) -> TrialUpdate:
         """Describe some trials. The best ones are among them and the earlier `leaders`, unless one of those changed."""
         state = self._strategy.progress
         update = _encode_rows(build_objective_rows(self._strategy, numbers))
-        candidates = None if any(number in numbers for number in leaders) else [*leaders, *numbers]
-        update.ranking = self._strategy.list_best(self._keep, candidates)
+        if any(number in numbers for number in leaders):
+            update.ranking = self._strategy.list_best(self._keep)
+        elif ended := [number for number in numbers if state.trials[number].status is not Status.RUNNING]:
+            update.ranking = self._strategy.list_best(self._keep, [*leaders, *ended])
+        else:
+            update.ranking = [*leaders]
         update.front = [*state.front]
         update.saved = {n: state.checkpoints[n].ref for n in update.ranking if n in state.checkpoints}
         return update
 
 
 class _TaskSource:
-    NUMBER = "number"
-
     def __init__(self, spec: Spec, strategy: Strategy) -> None:
         assert isinstance(strategy, TrialSearch | Autohas | SupernetSearch)
         self._strategy = strategy
         self._keep = get_search_section(spec).keep
+        self._phase = Phase.SEARCH
         self._plan = build_trial_settings(spec)
         self._defaults = get_trial_defaults(get_search_section(spec))
 
     @property
     def trials(self) -> dict[int, Trial]:
         return self._strategy.table.trials
+
+    def list_active(self) -> Set[int]:
+        """Return the trials in training; all of them after the search phase, whose end stops the paused ones."""
+        if not isinstance(self._strategy, TrialSearch):
+            return set()
+        state = self._strategy.state[0]
+        if state.phase is not self._phase:
+            self._phase = state.phase
+            return self.trials.keys()
+        return {chain.key for chain in (*state.chains.ready, *state.chains.in_flight.values())}
 
     def describe(self, numbers: Collection[int], leaders: Collection[int]) -> TrialUpdate:
         """Describe some trials. With one objective, the best ones are among them and the earlier `leaders`."""

@@ -149,6 +149,19 @@ def test_a_merge_waits_for_the_search_that_a_script_started(controlled):
         controlled.client.submit(after("sweep"))
 
 
+def test_a_merge_of_the_best_so_far_does_not_wait_for_a_search_that_has_started(controlled):
+    def submit(**keys):
+        spec = {"task": TRAIN["task"], "merge": {"sources": ["search:sweep/top:2"], **keys}}
+        return controlled.client.run(controlled.client.submit(spec, local_checks=False))
+
+    controlled.client.submit({"task": TRAIN["task"], "search": SEARCH}, name="sweep", local_checks=False)
+    with pytest.raises(Refused, match="so_far"):
+        submit(so_far=True)
+    store(controlled.queue.state, "sweep")
+    assert submit(so_far=True).after == ()
+    assert submit().after == ("sweep",)
+
+
 def test_users_text_that_looks_like_a_reference_is_kept(controlled):
     spec = {"command": ["echo", "run:a"], "tracking": {"tags": {"start": "run:a", "extends": "a"}}}
     _, name = controlled.client.submit_all({"a": COMMAND, "b": spec})
