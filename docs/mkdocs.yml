@@ -70,6 +70,7 @@ nav:
       - objectives.md
       - tune.md
       - command-search.md
+      - search-results.md
       - search-methods.md
       - autohas.md
   - Merging and model compression:

@@ -243,7 +243,7 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
     extends: str | None = Field(
         default=None,
         min_length=1,
-        description="finished search to which this one adds search.trials new trials. Give the run's name or "
+        description="earlier search to which this one adds search.trials new trials. Give the run's name or "
         "mlflow:RUN_ID. Its trials are part of the result, and none is repeated",
     )
     enqueue: list[dict[str, JsonValue]] = Field(
