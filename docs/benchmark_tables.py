@@ -460,6 +460,10 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"Method": "method", "Regret": REGRET},
         where=lambda row: row["budget, trainings"] == 50,
     ),
+    "search_flight": Table(
+        "search_tables --part flight", "search_tables_flight", {"Trials": "budget, trainings", "Method": "method"},
+        pivot=("world", REGRET),
+    ),
     "autohas_grid": Table(
         "method_accuracy --part autohas", "method_accuracy_autohas",
         {"Method": "search", "Seeds in the top 3": "in top 3", "Cost": "cost", "Regret": "regret, points"},

@@ -68,6 +68,7 @@ nav:
   - Search:
       - search.md
       - objectives.md
+      - optuna.md
       - tune.md
       - command-search.md
       - search-results.md

@@ -36,7 +36,7 @@ REQUIREMENTS = (
     TABLES,
 )
 ROOT = Path(__file__).parents[2]
-SEEDS, FLIGHT_SEEDS = 30, 2  # per task
+SEEDS, FLIGHT_SEEDS = 30, 1  # per task
 EVERY = 3  # --quick uses one seed and every third task
 ON_REQUEST = ("flight", "flight: gp")  # `--part` must name these
 

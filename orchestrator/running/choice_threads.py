@@ -17,7 +17,7 @@ T = TypeVar("T")
 PATIENCE_S = 0.02
 """The total time for which one event batch waits for new jobs. A cheap sampler therefore answers at once."""
 
-MAX_POSTPONEMENT_S = 600.0
+MAX_POSTPONEMENT_S = 120.0
 
 
 class ChoiceThreads(Background):
