@@ -29,7 +29,7 @@ BENCHMARKS = {
     "search_quality": "architecture search at equal cost, with real training; --part 'MNIST-1D long' or transformers",
     "search_reading": "time of `show` and `resume` for a killed search of 20,000 trials",
     "search_tables": "searchers on published training results, against Optuna and Syne Tune; --part METHOD or flight",
-    "search_throughput": "empty trials/s, against Ray Tune and Optuna; --part function, tune, tune_sizes or NAME",
+    "search_throughput": "trials/s, against Tune and Optuna; --part function, tune, tune_sizes, checkpoints or NAME",
     "merge_quality": "accuracy of each merge method on models fine-tuned for different Fashion-MNIST tasks",
     "merge_speed": "file-to-file merges against mergekit: time, memory and exactness; --part 4 (GB) or limit",
     "model_compression": "file size and accuracy after `compress`, for an MLP and MiniLM; --part mlp or minilm",
@@ -42,7 +42,7 @@ BENCHMARKS = {
     "start_up": "time to the first round and to the end of a ten-round run, against Ray Train; or --part code",
     "goodput": "goodput and time to a target loss under failures, against Ray Train; or --part saves",
     "method_accuracy": "small accuracy studies of individual methods, on digits and Fashion-MNIST; --part NAME",
-    "tracking": "rounds/s with and without tracking, with a real MLflow server on the same machine",
+    "tracking": "rounds/s with and without tracking, with a real MLflow server on the same machine; or --part lag",
 }
 ALIASES = {"bell": "local_sgd", "growth": "scalability", "sheets": "method_accuracy"}
 """Names under which older results were measured."""

@@ -18,13 +18,19 @@ from tempfile import TemporaryDirectory
 from typing import Any, TypeAlias
 
 from benchmarks.harness import REFERENCE_LOOPS_PER_S, Report, loops_per_s
+from benchmarks.search_throughput.checkpoints import measure_checkpoints
 from benchmarks.search_throughput.function_objective import measure_function
 from benchmarks.search_throughput.ripieno_search import time_search
 from benchmarks.search_throughput.tune_script import measure_tune_script, measure_tune_sizes
 
 WORKERS = 4
 SLOTS = 8
-PARTS = {"function": measure_function, "tune": measure_tune_script, "tune_sizes": measure_tune_sizes}
+PARTS = {
+    "function": measure_function,
+    "tune": measure_tune_script,
+    "tune_sizes": measure_tune_sizes,
+    "checkpoints": measure_checkpoints,
+}
 SIZES = (100, 1_000, 10_000)
 WITHIN_S = 900.0
 PEER = Path(__file__).with_name("baseline_program.py")

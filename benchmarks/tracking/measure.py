@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from benchmarks.harness import Report
 from benchmarks.step_overhead.ours import Windows
 from benchmarks.step_overhead.task import SAMPLES, Layers
+from benchmarks.tracking.curve_lag import measure_lag
 from ripieno.cluster.launchers import LocalProcesses
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.core.engine_interfaces import Pool
@@ -56,7 +57,11 @@ CASES: Mapping[str, Mapping[str, Any]] = {
 }
 
 
-def measure(*, quick: bool) -> Report:
+def measure(*, quick: bool, part: str = "") -> Report:
+    if part == "lag":
+        return measure_lag(quick=quick)
+    if part:
+        raise ValueError(f"{part!r} is not a part of tracking; allowed: lag")
     pairs = 4 if quick else 24
     report = Report("tracking", {"quick": quick, "pairs": pairs, "window_s": WINDOW_S, "store": "server on SQLite"})
     with tempfile.TemporaryDirectory() as name, _server(Path(name)) as server:

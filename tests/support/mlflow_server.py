@@ -33,11 +33,19 @@ class MlflowServer:
         login: Require a login, as with `--app-name basic-auth`. `credentials` has the administrator's variables.
         python: The interpreter whose MLflow serves. By default the server is forked, which is faster.
         logged_models: If False, their endpoints answer 404, as in MLflow 2.
+        database: The URL of a database to use instead of the file.
     """
 
     def __init__(
-        self, folder: Path, *, login: bool = False, python: Path | str = "", logged_models: bool = True
+        self,
+        folder: Path,
+        *,
+        login: bool = False,
+        python: Path | str = "",
+        logged_models: bool = True,
+        database: str = "",
     ) -> None:
+        self._database = database
         self._has_logged_models = logged_models
         self.folder, self._python = folder, str(python)
         self.credentials = {"MLFLOW_TRACKING_USERNAME": ADMIN, "MLFLOW_TRACKING_PASSWORD": PASSWORD} if login else {}
@@ -52,7 +60,8 @@ class MlflowServer:
         environment = {
             "MLFLOW_DISABLE_TELEMETRY": "true",
             "MLFLOW_SERVER_ENABLE_JOB_EXECUTION": "false",
-            "_MLFLOW_SERVER_FILE_STORE": (  # another version of MLflow has another schema
+            "_MLFLOW_SERVER_FILE_STORE": self._database
+            or (  # another version of MLflow has another schema
                 f"sqlite:///{self.folder}/mlflow.db" if self._python else sqlite_uri(self.folder)
             ),
             "_MLFLOW_SERVER_ARTIFACT_ROOT": "mlflow-artifacts:/",
