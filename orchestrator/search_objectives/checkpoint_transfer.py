@@ -51,10 +51,15 @@ class CheckpointClient:
         self._address = address
         self._share = share
 
-    def save(self, source: Path, trial: int, work_id: int, *, link: bool) -> str:
-        """Store a folder, and return its reference. `link` means that its files will not be modified."""
+    def save(self, source: Path, trial: int, work_id: int, *, link: bool = False, sync: bool = True) -> str:
+        """Store a folder, and return its reference.
+
+        Args:
+            link: Its files will not be modified.
+            sync: Wait for the disk. A transfer always does.
+        """
         if self._is_shared:
-            return self._folders.store(trial, work_id, partial(copy_files, source, link=link))
+            return self._folders.store(trial, work_id, partial(copy_files, source, link=link), sync=sync)
         with self._request("save", trial, work_id) as channel:
             channel.send_files(source)
             return channel.receive_answer()

@@ -59,6 +59,7 @@ from ripieno.run_logging.scope import Destination
 
 MAX_METRICS = 1000
 LONGEST_WAIT_S = 3600.0
+UNSYNCED_S = 30.0  # a younger trial does not wait for the disk, since a power loss costs it only this much work
 PAUSE_S = 0.5  # until an advisor that had no trial is asked again
 THREAD_VARIABLES = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS")
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
@@ -298,7 +299,10 @@ class ObjectiveExecutor:
         folder = Path(saved.checkpoint)
         try:
             if self._settings.values_folder:
-                trial.details[CHECKPOINT] = self._checkpoints.save(folder, trial.number, work_id, link=saved.is_copy)
+                sync = bool(trial.checkpoint_copy) or monotonic() - trial.started_s >= UNSYNCED_S
+                trial.details[CHECKPOINT] = self._checkpoints.save(
+                    folder, trial.number, work_id, link=saved.is_copy, sync=sync
+                )
             else:
                 outputs[CHECKPOINT] = Ref(f"{work_id}.{CHECKPOINT}")
                 self._write(outputs[CHECKPOINT], zip_files(folder, list_checkpoint_files(folder), ZIP_STORED))

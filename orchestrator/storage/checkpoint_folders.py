@@ -25,19 +25,20 @@ class CheckpointFolders:
     def __init__(self, values: Path) -> None:
         self.path = values / FOLDER
 
-    def store(self, trial: int, work_id: int, fill: Callable[[Path], None]) -> str:
-        """Have `fill` write a new folder. Return its reference once it would survive a power loss."""
+    def store(self, trial: int, work_id: int, fill: Callable[[Path], None], *, sync: bool = True) -> str:
+        """Have `fill` write a new folder, and return its reference. With `sync`, it would then survive a power loss."""
         draft = self.path / f"trial-{trial:d}.{work_id:d}.{secrets.token_hex(4)}"
         draft.mkdir(mode=0o700, parents=True)
         try:
             fill(draft)
-            for path in (*draft.rglob("*"), draft):
+            for path in (*draft.rglob("*"), draft) if sync else ():
                 _sync(path)
             folder = draft.rename(f"{draft}.{_measure(draft)}")
         except BaseException:
             rmtree(draft, ignore_errors=True)
             raise
-        _sync(self.path)
+        if sync:
+            _sync(self.path)
         return f"{FOLDER}/{folder.name}"
 
     def locate(self, ref: str) -> Path:
