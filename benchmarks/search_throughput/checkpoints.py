@@ -3,9 +3,9 @@
 The trials do nothing else. Ray Tune never waits for the disk. Ripieno does so once a trial has run for 30 s, which
 these trials usually do not reach.
 
-`whole, s` covers the process, and `trials, s` the time from the first trial's start to the last report.
-`checkpoints per trial` is the highest sample. `peak, MB` is the resident memory of the script's process, which is
-Ripieno's engine. Each case runs once, and the first has no checkpoints.
+`whole, s` covers the process, and `trials, s` the time from the first trial's start to the last report. `checkpoints
+per trial` is the highest sample. `peak, MB` is the resident memory of the script's process, which is Ripieno's engine.
+Each case runs once, and the first has no checkpoints.
 """
 
 from __future__ import annotations

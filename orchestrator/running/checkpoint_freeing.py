@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence, Set
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from shutil import rmtree
 
 from ripieno.orchestrator.core import Core
@@ -12,6 +11,7 @@ from ripieno.orchestrator.core.engine_interfaces import Observer
 from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch, Result
 from ripieno.orchestrator.core.objective_function_trial_requests import SAVED
 from ripieno.orchestrator.running.run_storage_handles import OpenRun
+from ripieno.orchestrator.search_objectives.checkpoint_transfer import CheckpointServer
 from ripieno.orchestrator.storage.checkpoint_folders import CheckpointFolders
 from ripieno.orchestrator.tensor_store.garbage_collection_roots import iter_unfinished_work
 from ripieno.orchestrator.tensor_store.saved_checkpoints import locate_values
@@ -26,10 +26,20 @@ def free_checkpoints(run: OpenRun, core: Core) -> Iterator[Sequence[Observer]]:
         return
     run.backup.list_checkpoints = core.strategy.list_checkpoints
     try:
-        with ThreadPoolExecutor(1, thread_name_prefix="free checkpoints") as thread:
-            yield [_CheckpointSweeper(run, core, core.strategy, thread)]
+        with run.deletions:
+            yield [_CheckpointSweeper(run, core, core.strategy)]
     finally:
         run.backup.list_checkpoints = None  # after a failure, the strategy is ahead of what a resume replays
+
+
+def serve_checkpoints(run: OpenRun) -> CheckpointServer:
+    """Return the server for the run's workers, which holds back trials that save faster than the run deletes."""
+
+    def await_deletions() -> None:
+        with suppress(RuntimeError):  # the engine is ending
+            run.deletions.submit(lambda: None).result()
+
+    return CheckpointServer(locate_values(run.spec.storage, run.files), await_deletions)
 
 
 def remove_checkpoints(run: OpenRun) -> None:
@@ -48,14 +58,12 @@ class _CheckpointSweeper:
     Cost: O(running trials) per event batch while there are checkpoints.
     """
 
-    def __init__(self, run: OpenRun, core: Core, strategy: ObjectiveTrials, thread: ThreadPoolExecutor) -> None:
+    def __init__(self, run: OpenRun, core: Core, strategy: ObjectiveTrials) -> None:
         self._run = run
         self._core = core
         self._strategy = strategy
-        self._thread = thread
         self._folders = _open_folders(run)
         self._kept = set(self._folders.list_work_ids())
-        self._sweep: Future[None] | None = None
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         results = (event for event in batch.events if isinstance(event, Result))
@@ -66,9 +74,7 @@ class _CheckpointSweeper:
         if kept != self._kept or may_have_written:
             self._kept = kept
             writing = {work.id for work in iter_unfinished_work(self._core)}
-            if self._sweep is not None:
-                self._sweep.cancel()  # unless it has begun
-            self._sweep = self._thread.submit(self._delete_others, kept, writing, self._strategy.progress.next_id)
+            self._run.deletions.submit(self._delete_others, kept, writing, self._strategy.progress.next_id)
 
     def _delete_others(self, kept: Set[str], writing: Set[int], next_id: int) -> None:
         """Delete what ended work items have written, except `kept`. After an error, the next sweep tries again."""

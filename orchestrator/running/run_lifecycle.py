@@ -26,7 +26,7 @@ from ripieno.orchestrator.replay.mlflow_sync import retry_registration
 from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, read_replayable, require_folders, require_records
 from ripieno.orchestrator.running.advisor_attachment import attach_advisor
 from ripieno.orchestrator.running.callback_runner import CallbackRunner
-from ripieno.orchestrator.running.checkpoint_freeing import free_checkpoints, remove_checkpoints
+from ripieno.orchestrator.running.checkpoint_freeing import free_checkpoints, remove_checkpoints, serve_checkpoints
 from ripieno.orchestrator.running.checkpoint_writing import CheckpointFiles, ModelWriter
 from ripieno.orchestrator.running.choice_threads import attach_choice_threads
 from ripieno.orchestrator.running.client_state_spill import ClientStateSpill
@@ -267,7 +267,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
     memory = MemoryMonitor(
         hooks.fork_server.name if hooks.fork_server else None, get_shared_memory_path(run.files.path)
     )
-    with memory, RunOutput(run.files, run.spec.storage), ExitStack() as workers:
+    with memory, RunOutput(run.files, serve_checkpoints(run)), ExitStack() as workers:
         for notice in run.verb.notices(run.spec):
             _log.warning("training_warning", message=notice)
         try:

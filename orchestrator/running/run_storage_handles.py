@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -43,6 +44,7 @@ class OpenRun:
     Attributes:
         started: The journal's first record.
         shared: The shared memory through which the engine and its workers exchange `values`.
+        deletions: The thread that frees the checkpoints of trials. It starts on first use.
     """
 
     files: RunFolder
@@ -53,6 +55,7 @@ class OpenRun:
     values: SharedValues
     snapshots: Snapshots
     backup: Backup
+    deletions: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(1, "free checkpoints"))
 
     @property
     def verb(self) -> Verb:

@@ -21,7 +21,6 @@ from ripieno.orchestrator.search_objectives.checkpoint_transfer import Checkpoin
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.stdout_log_files import FIRST, OutputLog
 from ripieno.orchestrator.storage.user_logged_data import UserLog
-from ripieno.orchestrator.tensor_store.saved_checkpoints import locate_values
 from ripieno.orchestrator.workers.output_capture import offer_output_environment
 
 TICK_S = 1.0
@@ -31,11 +30,11 @@ class RunOutput:
     """A context that stores what a run's processes print and log in its folder, and shows their lines. Thread-safe.
 
     Leave it after those processes have ended, so that their last lines are included. Its connections also carry the
-    checkpoints of trials on other hosts, for which `storage` is that of the run's spec.
+    requests of trials to `checkpoints`.
     """
 
-    def __init__(self, files: RunFolder, storage: str | None = None) -> None:
-        self._checkpoints = CheckpointServer(locate_values(storage, files))
+    def __init__(self, files: RunFolder, checkpoints: CheckpointServer | None = None) -> None:
+        self._checkpoints = checkpoints or CheckpointServer(files.values)
         self._log, self._user_log = OutputLog(files.path), UserLog(files.path)
         self._echo = OutputEcho(ENGINE_LOG if ENGINE_VARIABLE in os.environ else TERMINAL, str(files.path / FIRST))
         self._servers: dict[str, OutputServer] = {}

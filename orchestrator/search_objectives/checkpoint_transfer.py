@@ -12,8 +12,8 @@ import os
 import secrets
 import socket
 import stat
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from pathlib import Path
 from typing import IO, Any
@@ -35,6 +35,7 @@ from ripieno.orchestrator.storage.checkpoint_folders import (
 )
 
 FILE, END, ERROR = b"F", b"E", b"X"
+MAX_STORED = 2  # checkpoints of a trial, above which it waits for pending deletions before it writes another
 SILENCE_S = 600.0  # the engine answers an upload only when its disk has all of it
 
 
@@ -59,7 +60,11 @@ class CheckpointClient:
             sync: Wait for the disk. A transfer always does.
         """
         if self._is_shared:
-            return self._folders.store(trial, work_id, partial(copy_files, source, link=link), sync=sync)
+            ref = self._folders.store(trial, work_id, partial(copy_files, source, link=link), sync=sync)
+            if self._address and self._folders.count(trial) > MAX_STORED:
+                with suppress(OSError), self._request("wait") as channel:
+                    channel.receive_answer()
+            return ref
         with self._request("save", trial, work_id) as channel:
             channel.send_files(source)
             return channel.receive_answer()
@@ -94,7 +99,8 @@ class CheckpointClient:
 class CheckpointServer:
     """The engine's side. Thread-safe. A transfer holds one frame in memory."""
 
-    def __init__(self, values: Path) -> None:
+    def __init__(self, values: Path, await_deletions: Callable[[], None] = lambda: None) -> None:
+        self._await_deletions = await_deletions
         self._folders = CheckpointFolders(values)
         self._marker = self._folders.path / f".engine-{secrets.token_hex(8)}"
 
@@ -115,7 +121,11 @@ class CheckpointServer:
                 self._folders.path.mkdir(parents=True, exist_ok=True)
                 self._marker.touch()
                 channel.send(END, self._marker.name.encode())
+            case ["wait"]:
+                self._await_deletions()
+                channel.send(END)
             case ["save", int(trial), int(work_id)]:
+                self._await_deletions()
                 channel.send(END, self._folders.store(trial, work_id, channel.receive_files).encode())
             case ["load", str(ref)]:
                 channel.send_files(self._folders.locate(ref))

@@ -47,6 +47,9 @@ class CheckpointFolders:
             raise FileNotFoundError(f"{ref!r:.80} is not the path of a checkpoint")
         return self.path.parent / ref
 
+    def count(self, trial: int) -> int:
+        return len([*self.path.glob(f"trial-{trial:d}.*")])
+
     def list_work_ids(self) -> dict[str, int]:
         """Return the ID of the work item that wrote each folder, by reference. Incomplete folders are included."""
         matches = (_REF.fullmatch(f"{FOLDER}/{folder.name}") for folder in self.path.glob("*"))

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import time
 import tracemalloc
 from contextlib import ExitStack
 from dataclasses import replace
@@ -168,3 +169,18 @@ def test_a_backup_that_is_behind_the_run_still_has_its_checkpoint(tmp_path, monk
         fetch_run(storage, "a", Path("runs"))
         assert_is_done(resume(stopped.folder, open_pool=open_pool))
         assert not (server.list_keys("runs/a/values") if kind == "bucket" else list_stored("storage/a"))
+
+
+@pytest.mark.soak
+def test_a_trial_that_saves_faster_than_the_run_deletes_has_at_most_three_checkpoints(monkeypatch):
+    counts = []
+
+    def delete_slowly(folder, **options):
+        time.sleep(0.2)
+        counts.append(len(list_stored()))
+        shutil.rmtree(folder, **options)
+
+    monkeypatch.setattr("ripieno.orchestrator.running.checkpoint_freeing.rmtree", delete_slowly)
+    assert_is_done(start(make_spec(), open_pool=open_pool, name="a"))
+    assert max(counts) <= 3
+    assert len(read_notes(Path())) == 9
