@@ -6,7 +6,6 @@ Unlike a `Searcher`, an advisor may use clocks, files and databases. Its answers
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import Literal, NamedTuple, Protocol
 
 from msgspec import Struct
@@ -78,12 +77,12 @@ class AdvisedRun(NamedTuple):
 
     Attributes:
         folder: The run's folder.
-        copy_checkpoint: Replaces a folder with a request's checkpoint.
+        copy_checkpoint: Replaces the folder at a `Path` with a request's checkpoint.
         is_stopped: Returns True once the run should stop, so that a wait can end.
     """
 
     folder: str
-    copy_checkpoint: Callable[[str, Path], object]
+    copy_checkpoint: Callable[[str, Any], object]
     is_stopped: Callable[[], bool]
 
 
