@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import ray.tune
+from ray.tune.result import DEFAULT_METRIC
 
 from ripieno import run_functions, searching
 from ripieno.orchestrator.compat import stored_tune_experiments
@@ -391,7 +392,8 @@ def _warn_of_problems(advisor: TuneAdvisor, analysis: ray.tune.ExperimentAnalysi
         warnings.warn(f"{len(failed)} trials failed; the first with {cause}", stacklevel=5)
     metric = advisor.lifecycle.user.scheduler.metric
     reported = [trial.metric_analysis for trial in analysis.trials if trial.metric_analysis]
-    if isinstance(metric, str) and reported and not any(metric in metrics for metrics in reported):
+    is_own = isinstance(metric, str) and metric not in (DEFAULT_METRIC, *advisor.experiment.trial_settings.metrics)
+    if is_own and reported and not any(metric in metrics for metrics in reported):
         warnings.warn(f"no trial reported {metric}, the scheduler's metric, so it could not use it", stacklevel=5)
     is_pbt = isinstance(advisor.lifecycle.user.scheduler, ray.tune.schedulers.PopulationBasedTraining)
     if is_pbt and not any(trial.checkpoint for trial in analysis.trials):

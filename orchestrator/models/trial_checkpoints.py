@@ -22,7 +22,13 @@ from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_command_checkpoints
 from ripieno.orchestrator.storage.run_lookup import LAST, NoSuchRun, find_run
-from ripieno.orchestrator.storage.tune_records import TuneExperimentRecord, TuneTrialRecord, decode_config, load_record
+from ripieno.orchestrator.storage.tune_records import (
+    TuneExperimentRecord,
+    TuneTrialRecord,
+    decode_config,
+    load_record,
+    unpack_trial,
+)
 from ripieno.orchestrator.storage.uris import is_object_store, join_uri
 from ripieno.orchestrator.tensor_store.saved_checkpoints import CheckpointReplaced, copy_saved_checkpoint
 
@@ -143,7 +149,7 @@ def _read_tune_records(stored: StoredTrials) -> tuple[bool, list[TuneTrialRecord
             f"the search {stored.files.run} has not published its trials; resume it, or pass a list of its results to "
             "ripieno.merge"
         )
-    records = (load_record(log.tune[trial_id], TuneTrialRecord) for trial_id in sorted(log.tune, key=int))
+    records = (unpack_trial(log.tune[trial_id]) for trial_id in sorted(log.tune, key=int))
     ended = [record for record in records if record.status == "TERMINATED"]
     return bool(load_record(log.experiment, TuneExperimentRecord).metrics), ended
 

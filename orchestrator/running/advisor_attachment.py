@@ -22,6 +22,7 @@ from ripieno.orchestrator.journal.records import Kept
 from ripieno.orchestrator.journal.snapshots import Snapshots
 from ripieno.orchestrator.replay.journal_replay import build_replay_core, restore
 from ripieno.orchestrator.replay.stored_run_reader import read_replayable
+from ripieno.orchestrator.running.garbage_collection import collect_rarely
 from ripieno.orchestrator.running.run_storage_handles import OpenRun
 from ripieno.orchestrator.search_objectives.advisor_handover import ADVISOR, Handover, current_handover
 from ripieno.orchestrator.search_objectives.ray_in_trials import EXPIRED, has_expired_objects
@@ -56,7 +57,8 @@ def attach_advisor(
         add_import_paths(*run.started.paths)
     advisor: Advisor = handover.advisor or pickle.loads(run.values.get_bytes(_ADVISOR_REF))
     folder = run.files.path.absolute()
-    strategy.restore_advisor(advisor, str(folder))
+    with collect_rarely():
+        strategy.restore_advisor(advisor, str(folder))
     handover.prepare(folder, run.spec.tracking_uri(run.files.state))
     copy_checkpoint = partial(copy_saved_checkpoint, run.spec.storage, run.files)
     advisor.open(AdvisedRun(str(folder), copy_checkpoint, lambda: stop() or handover.was_interrupted))

@@ -12,7 +12,11 @@ from ripieno.orchestrator.models.stored_trials import read_stored_trials
 from ripieno.orchestrator.running.advisor_attachment import read_given_bytes, restore_advisor
 from ripieno.orchestrator.search_objectives.advisor_handover import ADVISOR
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.storage.tune_records import TuneExperimentRecord, TuneTrialRecord, load_record
+from ripieno.orchestrator.storage.tune_records import (
+    TuneExperimentRecord,
+    load_record,
+    unpack_trial,
+)
 from ripieno.orchestrator.tune_adapter.result_analysis import TrialAnalysis
 from ripieno.orchestrator.tune_adapter.result_unpickling import load_if_available, load_with_stand_ins
 from ripieno.orchestrator.tune_adapter.trial_recording import build_trial
@@ -32,7 +36,7 @@ def read_analysis(folder: Path) -> TrialAnalysis:
     experiment = load_record(stored.log.experiment, TuneExperimentRecord)
     options = {"placement_group_factory": tune.PlacementGroupFactory([experiment.resources or {"CPU": 1}])}
     root = str(folder.absolute().parent)
-    records = (load_record(stored.log.tune[trial_id], TuneTrialRecord) for trial_id in sorted(stored.log.tune, key=int))
+    records = (unpack_trial(stored.log.tune[trial_id]) for trial_id in sorted(stored.log.tune, key=int))
     return TrialAnalysis(experiment, root, [build_trial(record, codec, root, options) for record in records])
 
 

@@ -28,7 +28,7 @@ class TrialUpdate(msgspec.Struct, omit_defaults=True):
 
     Attributes:
         rows, points: By trial, its encoded `TrialRow` without the learning curve, and that curve.
-        tune: The JSON of each `TuneTrialRecord`, by Tune's trial ID.
+        tune: The result of `pack_trial`, by Tune's trial ID.
         ranking: The kept trials, best first.
         front: The Pareto-optimal trials.
         saved: By kept trial, its checkpoint's reference; for a Task, that of its weights and the model's arguments.

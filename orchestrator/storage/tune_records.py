@@ -6,6 +6,7 @@ A field of type `Encoded` holds users' values. Those that JSON lacks are objects
 from __future__ import annotations
 
 import json
+import zlib
 from typing import Any, TypeAlias, TypeVar
 
 import msgspec
@@ -86,6 +87,15 @@ def load_record(text: str | bytes, kind: type[T]) -> T:
     version, content = json.loads(text)
     require_format(version)
     return msgspec.convert(content, kind)
+
+
+def pack_trial(record: TuneTrialRecord) -> bytes:
+    """Encode and compress a trial's record, as snapshots and the trial log hold it."""
+    return zlib.compress(dump_record(record).encode(), 1)
+
+
+def unpack_trial(packed: bytes) -> TuneTrialRecord:
+    return load_record(zlib.decompress(packed), TuneTrialRecord)
 
 
 def require_format(version: int) -> None:

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import msgspec
 
-from ripieno.orchestrator.storage.tune_records import Encoded, TuneTrialRecord, dump_record, load_record
+from ripieno.orchestrator.storage.tune_records import (
+    Encoded,
+    dump_record,
+    load_record,
+    unpack_trial,
+)
 from ripieno.orchestrator.tune_adapter.trial_lifecycle import TrialLifecycle, Trials
-from ripieno.orchestrator.tune_adapter.trial_recording import build_trial, record_trial
+from ripieno.orchestrator.tune_adapter.trial_recording import build_trial
 from ripieno.orchestrator.tune_adapter.tune_trial import TuneTrial
 from ripieno.orchestrator.tune_adapter.value_encoding import ValueCodec
 
@@ -30,6 +34,10 @@ class RunState:
     attempts: dict[int | None, Attempt] = field(default_factory=dict)
     held: set[str] = field(default_factory=set)  # references of checkpoints
 
+    def has_ended(self, trial: TuneTrial) -> bool:
+        """Return whether a trial and its process have both ended, so that its record is final."""
+        return trial.is_finished() and trial.number not in self.attempts
+
 
 class SavedState(NamedTuple):
     """Everything that a resume needs. `objects` has the pickles from `UserObjects.save`."""
@@ -44,7 +52,7 @@ class SavedState(NamedTuple):
 class _StateRecord(msgspec.Struct):
     """A `SavedState`, in which trials are referred to by their IDs."""
 
-    trials: list[TuneTrialRecord]
+    trials: list[bytes]
     live: list[str]
     pending: list[str]
     is_complete: bool
@@ -59,11 +67,12 @@ class _StateRecord(msgspec.Struct):
     objects: dict[str, bytes]
 
 
-def dump_state(state: SavedState, codec: ValueCodec, metrics: Sequence[str]) -> str:
+def dump_state(state: SavedState, codec: ValueCodec, packed: list[bytes]) -> str:
+    """Encode a state, given the result of `pack_trial` for each trial."""
     trials = state.trials
     algorithm, keys, *rest = state.numpy_state
     record = _StateRecord(
-        trials=[record_trial(trial, codec, metrics) for trial in trials.all],
+        trials=packed,
         live=[trial.trial_id for trial in trials.live],
         pending=[trial.trial_id for trial in trials.pending],
         is_complete=trials.is_complete,
@@ -82,9 +91,10 @@ def dump_state(state: SavedState, codec: ValueCodec, metrics: Sequence[str]) -> 
 
 def load_state(text: str, codec: ValueCodec, lifecycle: TrialLifecycle) -> SavedState:
     record = load_record(text, _StateRecord)
-    by_id = {item.trial_id: build_trial(item, codec, lifecycle.root, lifecycle.plan.options) for item in record.trials}
+    built = [build_trial(unpack_trial(item), codec, lifecycle.root, lifecycle.plan.options) for item in record.trials]
+    by_id = {trial.trial_id: trial for trial in built}
     trials = Trials(
-        all=[*by_id.values()],
+        all=built,
         live=dict.fromkeys(by_id[trial_id] for trial_id in record.live),
         pending=dict.fromkeys(by_id[trial_id] for trial_id in record.pending),
         is_complete=record.is_complete,
@@ -94,4 +104,5 @@ def load_state(text: str, codec: ValueCodec, lifecycle: TrialLifecycle) -> Saved
     )
     attempts = {number: Attempt(**codec.decode(fields)) for number, fields in record.attempts}
     run = RunState([by_id[trial_id] for trial_id in record.numbered], attempts, {*record.held})
+    lifecycle.packed.update(pair for pair in zip(built, record.trials, strict=True) if run.has_ended(pair[0]))
     return SavedState(trials, run, codec.decode(record.random_state), codec.decode(record.numpy_state), record.objects)

@@ -71,6 +71,11 @@ class TrialLifecycle:
         """The trials whose status has changed since they were last published."""
         return {}
 
+    @cached_property
+    def packed(self) -> dict[TuneTrial, bytes]:
+        """The records of trials that have ended, which every snapshot would otherwise encode again."""
+        return {}
+
     def notify(self, hook: str, **info: Any) -> None:
         self.user.notify(hook, iteration=self.trials.iteration, trials=self.trials.all, **info)
 
@@ -214,6 +219,7 @@ class TrialLifecycle:
     def _set_trial_status(self, trial: TuneTrial, status: str) -> None:
         trial.set_status(status)
         self.changed[trial] = None
+        self.packed.pop(trial, None)
         groups = (self.trials.live, not trial.is_finished()), (self.trials.pending, status == trial.PENDING)
         for group, is_member in groups:
             if is_member:

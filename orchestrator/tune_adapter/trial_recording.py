@@ -74,7 +74,7 @@ def build_trial(record: TuneTrialRecord, codec: ValueCodec, root: str, options: 
 
     shared = {name: options.get(name) for name in ("placement_group_factory", "checkpoint_config")}
     trial = TuneTrial("", config=codec.decode(record.config), trial_id=record.trial_id, stub=True, **shared)
-    vars(trial).update(codec.decode(record.attributes))
+    trial.__dict__.update(codec.decode(record.attributes))
     trial.create_placement_group_factory()
     trial.root = root
     trial.status = record.status
@@ -83,7 +83,7 @@ def build_trial(record: TuneTrialRecord, codec: ValueCodec, root: str, options: 
     trial.raised = Raised(*record.raised) if record.raised else None
     trial.lent = build_checkpoint(record.lent).checkpoint if record.lent else None
     progress = trial.run_metadata
-    vars(progress).update(codec.decode(record.progress), last_result=codec.decode(record.last_result))
+    progress.__dict__.update(codec.decode(record.progress), last_result=codec.decode(record.last_result))
     for name, windows in codec.decode(record.recent).items():
         progress.metric_n_steps[name] = {n: deque(last, int(n)) for n, last in windows.items()}
     set_private(progress.checkpoint_manager, "_checkpoint_results", [*map(build_checkpoint, record.kept)])

@@ -27,6 +27,7 @@ from ripieno.orchestrator.storage.tune_records import (
     TuneExperimentRecord,
     dump_record,
     is_record,
+    pack_trial,
     require_format,
 )
 from ripieno.orchestrator.tune_adapter.advisor_state import Attempt, RunState, SavedState, dump_state, load_state
@@ -131,7 +132,8 @@ class TuneAdvisor:
         numpy_state = np.random.get_state() if self._run else self._numpy_state
         objects = lifecycle.user.save(self._list_shared())
         state = SavedState(lifecycle.trials, self._state, self.random_state, numpy_state, objects)
-        return dump_state(state, self._make_codec(), self.experiment.trial_settings.metrics)
+        codec = self._make_codec()
+        return dump_state(state, codec, [self._pack_trial(trial, codec) for trial in lifecycle.trials.all])
 
     def add_records(self, update: TrialUpdate, *, is_whole: bool) -> None:
         """Add Tune's view of an update's trials, and of those whose status has changed."""
@@ -143,10 +145,9 @@ class TuneAdvisor:
             trials = {*lifecycle.trials.all}
             update.experiment = dump_record(self._record_experiment()).encode()
         codec = ValueCodec(lifecycle.space.objects, is_strict=False)
-        metrics = self.experiment.trial_settings.metrics
         for trial in trials:
             if trial.relative_logdir:
-                update.tune[trial.trial_id] = dump_record(record_trial(trial, codec, metrics)).encode()
+                update.tune[trial.trial_id] = self._pack_trial(trial, codec)
 
     def analyze(self) -> TrialAnalysis:
         return TrialAnalysis(self._record_experiment(), self.lifecycle.root, self.lifecycle.trials.all)
@@ -171,6 +172,7 @@ class TuneAdvisor:
                     trial.relative_logdir = None
                 self.lifecycle.queue_trial(trial)
         self._state = RunState()
+        self.lifecycle.packed.clear()
         successor._first_state = self.save()
 
     def answer(self, request: Request) -> Advice:
@@ -213,6 +215,13 @@ class TuneAdvisor:
             "first_state": self._first_state,
         }
         return _build_advisor, (FORMAT, record)
+
+    def _pack_trial(self, trial: TuneTrial, codec: ValueCodec) -> bytes:
+        metrics = self.experiment.trial_settings.metrics
+        packed = self.lifecycle.packed.get(trial) or pack_trial(record_trial(trial, codec, metrics))
+        if self._state.has_ended(trial):
+            self.lifecycle.packed[trial] = packed
+        return packed
 
     def _record_experiment(self) -> TuneExperimentRecord:
         experiment = self.experiment

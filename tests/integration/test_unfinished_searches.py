@@ -30,7 +30,7 @@ from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
 from ripieno.orchestrator.workers.search_trial_worker import make_debug_executor
-from tests.integration.test_advisors import Crash, make_tuner, observers  # noqa: F401
+from tests.integration.test_advisors import SETTINGS, Crash, CrashAfter, make_tuner, observers  # noqa: F401
 from tests.integration.test_merge_searches import (
     DATA,
     EQUAL,
@@ -44,7 +44,7 @@ from tests.integration.test_merge_searches import (
 )
 from tests.support.digits_runs import StopAfter, make_virtual_opener
 from tests.support.soak_marks import soak_only
-from tests.support.tune_script import descend
+from tests.support.tune_script import descend, summarize
 from tests.unit.engine.test_search_run import FAULTS, search_spec
 
 pytestmark = pytest.mark.slow
@@ -178,6 +178,7 @@ def test_a_checkpoint_that_is_freed_while_a_merge_reads_is_retried_or_named(monk
         _ = earlier.best_checkpoint
 
 
+@pytest.mark.soak
 def test_a_search_continues_when_its_trials_cannot_be_published(monkeypatch):
     monkeypatch.setattr(trial_publishing, "RETRY_S", 0)
     faults = [after(1, FILES.trial_log.unlink), after(3, crash)]
@@ -249,7 +250,7 @@ def train(config):
 """
 
 
-@pytest.mark.parametrize("is_published", [True, False])
+@pytest.mark.parametrize("is_published", [True, *soak_only(False)])
 def test_an_experiment_is_read_without_importing_its_code(tmp_path, monkeypatch, is_published):
     (tmp_path / "own_classes.py").write_text(PROJECT)
     monkeypatch.syspath_prepend(tmp_path)
@@ -273,6 +274,7 @@ def test_an_experiment_is_read_without_importing_its_code(tmp_path, monkeypatch,
     assert "too far" in str(results[0].error)
 
 
+@pytest.mark.soak
 def test_an_experiment_that_was_killed_after_its_last_trial_has_all_results(observers):  # noqa: F811
     observers.append(after(2, crash))
     with pytest.raises(Crash):
@@ -281,6 +283,27 @@ def test_an_experiment_that_was_killed_after_its_last_trial_has_all_results(obse
     files.trial_log.unlink()
     tune.Tuner.restore("search").fit()
     assert [trial.config for trial in trial_checkpoints.list_best_trials(files, 2)] == [{"lr": 0.2}, {"lr": 0.1}]
+
+
+@pytest.mark.parametrize("name", ["pbt", *soak_only("asha")])
+def test_an_experiment_continues_from_the_records_in_a_snapshot(observers, monkeypatch, name):  # noqa: F811
+    def fit(folder):
+        np.random.seed(0)
+        run = {"checkpoint_config": tune.CheckpointConfig(num_to_keep=4), "stop": {"step": 60}}
+        return make_tuner(descend, {"lr": tune.uniform(0, 0.5)}, run, folder, num_samples=3, **SETTINGS[name]()).fit()
+
+    def describe(folder):
+        trials = tune.ExperimentAnalysis(folder).trials
+        return summarize(tune.Tuner.restore(folder).get_results()), [trial.metric_analysis["loss"] for trial in trials]
+
+    assert summarize(fit("whole")) == describe("whole")[0]
+    monkeypatch.setattr(run_lifecycle.SnapshotInterval, "is_due", lambda *_: observers[0].left == 2)
+    observers.append(CrashAfter(20))
+    with pytest.raises(Crash):
+        fit("crashed")
+    assert any(Path("crashed").glob("*/snapshots/*"))
+    tune.Tuner.restore("crashed", descend).fit()
+    assert describe("crashed") == describe("whole")
 
 
 def test_the_scheduler_and_the_searcher_have_their_own_metrics(tmp_path):
