@@ -72,6 +72,7 @@ nav:
       - tune.md
       - command-search.md
       - search-results.md
+      - search-steering.md
       - search-methods.md
       - autohas.md
   - Merging and model compression:

@@ -63,6 +63,8 @@ def _build_final(run: OpenRun, ending: RunEnd, summary: Summary, peak_memory_byt
     tags = dict(results.tags)
     if results.warnings:
         tags["ripieno.warnings"] = "\n".join(results.warnings)
+    if ending.orders:
+        tags["ripieno.orders"] = "\n".join(ending.orders)
     if ending.outcome == "failed":
         tags |= make_failure_tags(run.files.path, ending.cause or ending.reason, ending.reason)
     return FinalRecord(
@@ -117,7 +119,14 @@ def _build_outcome(
         model_file=(run.files.merged if run.spec.of_files else run.files.model) if ending.weights_sha256 else None,
         tracking_uri=redact_credentials(run.spec.tracking_uri(run.files.state)) if recorded else "",
         tags=ending.results.tags,
-        rows=(*warnings, *losses, *describe_selection_metrics(run.spec), *ending.results.rows, *ending.missing),
+        rows=(
+            *warnings,
+            *losses,
+            *describe_selection_metrics(run.spec),
+            *ending.results.rows,
+            *(("steered", text) for text in ending.orders),
+            *ending.missing,
+        ),
     )
 
 
@@ -163,6 +172,7 @@ class RunEnd:
         final_metrics: Metrics of the saved model.
         missing: Summary rows (label, reason) for outputs that could not be produced, or only with changes.
         cause: The sentence of `reason` that says why the run failed, if `reason` has more.
+        orders: The effect of each order that has steered the run.
     """
 
     outcome: Literal["done", "failed", "interrupted"]
@@ -172,6 +182,7 @@ class RunEnd:
     results: Results = field(default_factory=Results)
     missing: list[tuple[str, str]] = field(default_factory=list)
     cause: str = ""
+    orders: list[str] = field(default_factory=list)
 
     def metrics(self, summary: Summary) -> Mapping[str, float]:
         """Return the saved model's metrics, or the latest value of each metric if there is no model."""

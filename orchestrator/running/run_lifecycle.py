@@ -335,7 +335,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             summary.time_saved = estimate_time_saved(run.spec, summary.full_quorum)
     write_timing_results(run, ending, summary)
     if core is not None:
-        ending.missing += [("steered", answer.text) for answer in core.state.answers.values() if answer.is_accepted]
+        ending.orders = [answer.text for answer in core.state.answers.values() if answer.is_accepted]
     callbacks.report_end(ending, summary, "" if core is None else core.state.stopped_by)
     return report_outcome(run, ending, summary, tracker, memory.peak_bytes)
 

@@ -296,7 +296,7 @@ def test_commands_that_execute_a_task_are_for_its_owner(controlled, users):
     start(controlled, "a", "done")
     start(controlled, "a.1-train", "done", parent="a")
     for user in ("ben", "eve"):
-        for command in ("replay", "export", "track sync", "stacks"):
+        for command in ("replay", "export", "track sync", "stacks", "steer"):
             for run in ("a", "a.1"):
                 with pytest.raises(Refused, match="permission"):
                     users[user].execute(command, [run], (), None, print)
