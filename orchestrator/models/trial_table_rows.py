@@ -38,6 +38,7 @@ class TrialRow:
         on_front: True if the trial is on the Pareto front of the metric and the objectives.
         metrics: The latest values of the other metrics of a function or command.
         distributions, attributes, optuna, is_infeasible: For an Optuna objective; see `Trial`.
+        repeats: The finalist that this trial of a function's confirmation repeats.
     """
 
     trial: int
@@ -59,6 +60,7 @@ class TrialRow:
     attributes: Mapping[str, str] = field(default_factory=dict)
     optuna: str = ""
     is_infeasible: bool = False
+    repeats: int | None = None
 
 
 def build_trial_table(rows: Sequence[TrialRow], curves: Iterable[Curve] | None = None) -> pa.Table:
@@ -67,7 +69,7 @@ def build_trial_table(rows: Sequence[TrialRow], curves: Iterable[Curve] | None =
     A `config.<name>` column is null for trials without that parameter, and holds JSON strings if its values have mixed
     types. A multi-objective search adds `objective.<name>` and `on_front`, and a function or command adds
     `metric.<name>`. `params` has the exact configuration as JSON, and an Optuna objective adds `distributions`,
-    `user_attrs`, `optuna` and `feasible`.
+    `user_attrs`, `optuna` and `feasible`. A function's confirmation adds `repeats`.
     """
     import pyarrow as pa  # validation imports this module, and need not wait for pyarrow
 
@@ -101,6 +103,8 @@ def build_trial_table(rows: Sequence[TrialRow], curves: Iterable[Curve] | None =
     if any(row.optuna for row in rows):
         columns["optuna"] = [row.optuna for row in rows]
         columns["feasible"] = [not row.is_infeasible for row in rows]
+    if any(row.repeats is not None for row in rows):
+        columns["repeats"] = [row.repeats for row in rows]
     return pa.table(columns)
 
 

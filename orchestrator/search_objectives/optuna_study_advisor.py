@@ -74,7 +74,7 @@ class StudyAdvisor:
         self._given = self._study = study
         self._progress = _Progress(trials)
         self._running: dict[int, _Attempt] = {}
-        self._asking: Future[tuple[optuna.Trial, FrozenTrial] | bool] | None = None
+        self._asking: dict[bool, Future[tuple[optuna.Trial, FrozenTrial] | bool]] = {}  # True for an added trial
         self._telling: dict[int, Future[FrozenTrial]] = {}
         self._last_jobs: dict[str, Future[Any]] = {}  # by lane
         self._tickets = count()
@@ -125,8 +125,8 @@ class StudyAdvisor:
     def close(self, *, is_finished: bool) -> None:
         wait(self._last_jobs.values())
         unfinished = [attempt.trial_id for attempt in self._running.values()]
-        if self._asking and not self._asking.exception() and isinstance(asked := self._asking.result(), tuple):
-            unfinished.append(_get_id(asked[0]))
+        answers = [job.result() for job in self._asking.values() if not job.exception()]
+        unfinished += [_get_id(asked[0]) for asked in answers if isinstance(asked, tuple)]
         for trial_id in unfinished:  # as after Ctrl-C in `optimize`
             with suppress(StorageUnavailable, RuntimeError):
                 _get_storage(self._study).set_trial_state_values(trial_id, TrialState.FAIL)
@@ -134,9 +134,15 @@ class StudyAdvisor:
     def answer(self, request: Request) -> Advice:
         progress = self._progress
         known, left = progress.trials.get(request.trial), progress.left
-        handle = {"ask": self._choose, "start": self._start, "tell": self._receive, "end": self._end}[request.kind]
+        handlers = {
+            "ask": self._choose,
+            "start": self._start,
+            "tell": self._receive,
+            "end": self._end,
+            "steer": self._steer,
+        }
         try:
-            advice = handle(request)
+            advice = handlers[request.kind](request)
         except Exception as error:
             is_outage = isinstance(error, StorageUnavailable)
             self.failure = self.failure or (
@@ -154,21 +160,27 @@ class StudyAdvisor:
         self._last_jobs[lane] = get_background().submit(lane, compute, in_place=in_place)
         return self._last_jobs[lane]
 
+    def _steer(self, request: Request) -> Advice:
+        self._progress.left = request.left or 0
+        return Advice()
+
     def _choose(self, request: Request) -> Advice:
-        if self.failure or not self._progress.left:
+        is_added = bool(request.config)
+        if self.failure or not (self._progress.left or is_added):
             return Advice()
-        if self._asking is None:
+        if is_added not in self._asking:
             running = [attempt.trial_id for attempt in self._running.values()]
-            self._asking = self._submit(SAMPLER, partial(self._ask, running), in_place=request.is_alone)
-        if not (request.is_alone or self._asking.done()):
+            ask = partial(self._ask_added, dict(request.config)) if is_added else partial(self._ask, running)
+            self._asking[is_added] = self._submit(SAMPLER, ask, in_place=request.is_alone)
+        if not (request.is_alone or self._asking[is_added].done()):
             return Advice(is_pending=True)
-        job, self._asking = self._asking, None
+        job = self._asking.pop(is_added)
         if isinstance(asked := job.result(), bool):
             self._progress.left = self._progress.left if asked else 0
             return Advice()
         trial, self._progress.trials[request.trial] = asked
         self._add_running(request.trial, _Attempt(_get_id(trial), trial))
-        self._progress.left -= 1
+        self._progress.left = max(0, self._progress.left - 1)
         return Advice(trial=request.trial)
 
     def _ask(self, running: list[int]) -> tuple[optuna.Trial, FrozenTrial] | bool:
@@ -181,6 +193,11 @@ class StudyAdvisor:
             return bool(running)
         trial = study.ask()
         return trial, _copy_stored(study, trial)
+
+    def _ask_added(self, config: dict[str, Any]) -> tuple[optuna.Trial, FrozenTrial]:
+        self._study.enqueue_trial(config)
+        trial = self._study.ask()
+        return trial, _copy_stored(self._study, trial)
 
     def _was_stopped(self) -> bool:
         is_exhaustive = isinstance(self._study.sampler, EXHAUSTIVE_SAMPLERS)  # `_ask` asks those

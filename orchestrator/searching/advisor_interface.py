@@ -5,11 +5,12 @@ Unlike a `Searcher`, an advisor may use clocks, files and databases. Its answers
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Literal, NamedTuple, Protocol
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Literal, NamedTuple, Protocol
 
 from msgspec import Struct
 
+from ripieno.orchestrator.core.event_and_action_types import Json
 from ripieno.orchestrator.core.objective_function_trial_requests import TrialDetails
 
 
@@ -18,7 +19,8 @@ class Request(NamedTuple):
 
     Attributes:
         kind: "ask" for a trial to run, "start" for each attempt at it, "tell" while it runs, and "end" when its
-            process has returned, failed or been stopped. An attempt that loses its worker has no "end".
+            process has returned, failed or been stopped. An attempt that loses its worker has no "end". "steer"
+            is an order that changes `left`.
         trial: The trial's number; with "ask", the number that a new one would get.
         messages: What the trial's process has sent since the last call.
         checkpoint: The reference of the last checkpoint that it has reported.
@@ -27,9 +29,11 @@ class Request(NamedTuple):
         cause: The reason for a failure.
         values: The trial's final value of each objective, if it has them all.
         is_alone: No other trial is running, so the advisor may take its time. Its answer must not be pending.
+        left: The number of new trials that may still start; None until an order changes it.
+        config: With "steer", the values of a trial to add. With "ask", those that the new trial must have.
     """
 
-    kind: Literal["ask", "start", "tell", "end"]
+    kind: Literal["ask", "start", "tell", "end", "steer"]
     trial: int
     messages: Sequence[str] = ()
     checkpoint: str = ""
@@ -38,6 +42,8 @@ class Request(NamedTuple):
     cause: str = ""
     values: Sequence[float] = ()
     is_alone: bool = True
+    left: int | None = None
+    config: Mapping[str, Json] = {}
 
 
 class Advice(Struct, omit_defaults=True):
@@ -57,6 +63,7 @@ class Advice(Struct, omit_defaults=True):
         failure: The reason why the run cannot continue.
         is_pending: To "ask" and "end": the answer is being computed in the `Background`. The request is repeated in
             later event batches, also after a resume.
+        refusal: To "steer": the reason why it cannot follow the order.
     """
 
     demand: int = 0
@@ -70,6 +77,7 @@ class Advice(Struct, omit_defaults=True):
     notes: str = ""
     failure: str = ""
     is_pending: bool = False
+    refusal: str = ""
 
 
 class AdvisedRun(NamedTuple):

@@ -138,6 +138,10 @@ class VariantSearcher(Searcher):  # type: ignore[misc]
         self.values = dict(parse_spec_vars(config)[0]) if is_whole else {path[1:]: v for path, v in values.items()}
         return config
 
+    def allow_more(self, trials: int) -> None:
+        """Be able to suggest this many further trials, as with a larger `num_samples`."""
+        self._samples = max(self._samples, trials)
+
     def on_trial_complete(self, trial_id: str, result: Any = None, error: bool = False) -> None:
         return
 

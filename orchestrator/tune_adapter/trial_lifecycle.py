@@ -18,6 +18,7 @@ from ray.tune.utils import flatten_dict, merge_dicts
 
 from ripieno.orchestrator.search_objectives.python_values import to_json_value
 from ripieno.orchestrator.search_objectives.tune_session import format_trial_id
+from ripieno.orchestrator.tune_adapter.added_trials import complete_config
 from ripieno.orchestrator.tune_adapter.param_space import ParamSpace, Values, VariantSearcher
 from ripieno.orchestrator.tune_adapter.tune_trial import FinishedSave, TuneTrial
 from ripieno.orchestrator.tune_adapter.user_objects import UserObjects
@@ -58,6 +59,8 @@ class Trials:
 class TrialLifecycle:
     """Schedulers get this object in the place of Tune's controller."""
 
+    _ordered_total: int | None = None  # replaces the plan's limit; see `limit_trials`
+
     def __init__(self, user: UserObjects, space: ParamSpace, plan: TrialPlan) -> None:
         self.user = user
         self.space = space
@@ -84,7 +87,7 @@ class TrialLifecycle:
         trials = self.trials
         plan = self.plan
         user = self.user
-        while len(trials.pending) < plan.max_pending and len(trials.live) < plan.max_live:
+        while len(trials.pending) < plan.max_pending and len(trials.live) < plan.max_live and self.count_future():
             is_known_to_wait = user.recorded is not None and not user.recorded.get("suggest")
             if is_known_to_wait and user.recall("pending", None):  # the searcher sees its calls in the same order
                 self._suggest(format_trial_id(len(trials.all)))
@@ -103,8 +106,51 @@ class TrialLifecycle:
                 trial.is_foreign = not isinstance(user.searcher, VariantSearcher)
             del trials.resolved[:1]
             trials.all.append(trial)
-            trials.is_complete = len(trials.all) >= plan.most
+            trials.is_complete = self._ordered_total is None and len(trials.all) >= plan.most
             self.queue_trial(trial)
+
+    def count_future(self) -> int:
+        """Estimate the number of trials that are yet to be created."""
+        if self.trials.is_complete:
+            return 0
+        if self._ordered_total is None:
+            return max(1, self.plan.total - len(self.trials.all))
+        return max(0, self._ordered_total - len(self.trials.all))
+
+    def reopen(self, left: int) -> None:
+        """Ask the searcher for up to `left` more trials, even if it had reached its limit."""
+        self.trials.is_complete = False
+        if not isinstance(self.trials.suggested, dict):
+            self.trials.suggested = None
+        if isinstance(self.user.searcher, VariantSearcher):
+            self.user.searcher.allow_more(left)
+
+    def limit_trials(self, left: int) -> None:
+        """Let only this many new trials start. Those that were created ahead stay until none is left."""
+        unstarted = [trial for trial in self.trials.pending if trial.number is None]
+        self._ordered_total = len(self.trials.all) - len(unstarted) + left
+        if not left:
+            self.trials.is_complete = True
+            for trial in unstarted:
+                self.stop_trial(trial)
+
+    def add_given_trial(self, given: Mapping[str, Any]) -> list[TuneTrial]:
+        """Queue and return a trial with these values, unless the user's code raises."""
+        trials = self.trials
+        user = self.user
+        suggestion = user.recall("add", user.call(complete_config, self.space, given))
+        trial = suggestion and user.call(self._create_trial, format_trial_id(len(trials.all)), *suggestion)
+        if trial is None:
+            return []
+        self.await_searcher()
+        if isinstance(trials.suggested, dict):  # the searcher has chosen other values for this ID
+            trials.suggested = None
+            self._tell_searcher(trial, error=True)
+        trial.is_told = True
+        trial.is_foreign = not isinstance(user.searcher, VariantSearcher)
+        trials.all.append(trial)
+        self.queue_trial(trial)
+        return [trial]
 
     def await_searcher(self) -> None:
         """Wait until the searcher is idle, and keep a suggestion that it has made."""
@@ -278,7 +324,7 @@ class TrialLifecycle:
             searcher.add_evaluated_point(trial.evaluated_params, result[searcher.metric])
         except Exception:  # the method is optional
             warnings.warn(
-                f"{type(searcher).__name__} lacks the results of the last trials before a crash", stacklevel=2
+                f"{type(searcher).__name__} lacks the results of added trials and of those before a crash", stacklevel=2
             )
 
     def _has_metric(self, flat: Mapping[str, Any]) -> bool:

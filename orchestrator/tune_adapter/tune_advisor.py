@@ -30,6 +30,7 @@ from ripieno.orchestrator.storage.tune_records import (
     pack_trial,
     require_format,
 )
+from ripieno.orchestrator.tune_adapter.added_trials import find_refusal
 from ripieno.orchestrator.tune_adapter.advisor_state import Attempt, RunState, SavedState, dump_state, load_state
 from ripieno.orchestrator.tune_adapter.messages import (
     CONTINUE,
@@ -182,12 +183,16 @@ class TuneAdvisor:
             advice = self._start(request)
             advice.demand = self._count_demand()
             return advice
+        if request.kind == "steer":
+            return self._steer(request)
         handle = {"ask": self._choose, "tell": self._receive, "end": self._end}[request.kind]
         queue = user.searcher_queue
         queue.in_place = isinstance(user.searcher, VariantSearcher) or (request.is_alone and request.kind != "tell")
         queue.was_pending = False
         with self._use_own_generator():
             lifecycle.notify("on_step_begin")
+            if request.left is not None:
+                lifecycle.limit_trials(request.left)
             advice = handle(request)
             queue.in_place |= request.is_alone and advice.reply == END
             if user.recall("stop_all", bool(user.call(user.stopper.stop_all))):
@@ -239,10 +244,22 @@ class TuneAdvisor:
         self._idle_since_s = min(self._idle_since_s, now_s)
         return now_s - self._idle_since_s
 
+    def _steer(self, request: Request) -> Advice:
+        """Check an order. The next request applies its limit, so the demand must not end the search before."""
+        lifecycle = self.lifecycle
+        refusal = find_refusal(lifecycle.user.scheduler, lifecycle.space, request.config)
+        if not refusal:
+            lifecycle.reopen(request.left or 0)
+        return Advice(demand=max(1, self._count_demand()), refusal=refusal)
+
     def _choose(self, request: Request) -> Advice:
         lifecycle, state = self.lifecycle, self._state
-        lifecycle.add_trials()
-        ready = (trial.trial_id for trial in lifecycle.list_candidates() if trial.number not in state.attempts)
+        if request.config:
+            candidates = lifecycle.add_given_trial(request.config)
+        else:
+            lifecycle.add_trials()
+            candidates = lifecycle.list_candidates()
+        ready = (trial.trial_id for trial in candidates if trial.number not in state.attempts)
         if (trial_id := lifecycle.user.recall("choose", None if self.failure else next(ready, None))) is None:
             if self._run and not state.attempts and self._measure_idle_s() > MAX_IDLE_S:
                 self.failure = "waiting for the searcher and scheduler", TimeoutError(f"no trial for {MAX_IDLE_S:g} s")
@@ -367,9 +384,7 @@ class TuneAdvisor:
         return Advice(status="paused" if not trial.is_finished() else "stopped" if trial.is_stopped_early else "")
 
     def _count_demand(self) -> int:
-        trials, plan = self.lifecycle.trials, self.lifecycle.plan
-        future = 0 if trials.is_complete else max(1, plan.total - len(trials.all))
-        return len(trials.live) + future
+        return len(self.lifecycle.trials.live) + self.lifecycle.count_future()
 
     def _release_checkpoints(self) -> list[str]:
         """Return the references of the checkpoints from which no trial can start any more."""

@@ -206,6 +206,7 @@ def _parse_trial(row: Mapping[str, Any], search: Search, parameters: Sequence[Pa
         attributes=split_json("user_attrs"),
         optuna=row.get("optuna", ""),
         is_infeasible=not row.get("feasible", True),
+        repeats=row.get("repeats"),
     )
 
 

@@ -87,6 +87,7 @@ def write_objective_results(finished: FinishedRun) -> Results:
         tags |= {"ripieno.chosen_trial": str(chosen.trial), "ripieno.chosen": json.dumps(chosen.config)}
         tags |= tag_failed_leaders(leaders)
         summary += _summarize_choice(rows, chosen, search.metric, trials_folder / str(chosen.trial))
+        summary += _summarize_confirmation(strategy)
         summary += summarize_failed_leaders(leaders)
     if state.changed_state:
         summary.append(("warning", state.changed_state))
@@ -142,6 +143,7 @@ def build_objective_rows(
             attributes=trial.attributes,
             optuna=trial.optuna,
             is_infeasible=trial.is_infeasible,
+            repeats=trial.repeats,
         )
         for number, trial in trials.items()
     ]
@@ -160,6 +162,22 @@ def _summarize_trials(strategy: ObjectiveTrials, rows: Sequence[TrialRow]) -> Pa
         *(("" if number else "failed trials", cause) for number, cause in enumerate(causes)),
         *warn_of_failed_majority([row.status for row in rows]),
     ]
+
+
+def _summarize_confirmation(strategy: ObjectiveTrials) -> Pairs:
+    state, means = strategy.progress, strategy.confirmed_scores
+    finalists = [] if strategy.steering.skips_confirmation else state.finalists
+    summary: list[tuple[str, str]] = []
+    for finalist in finalists:
+        result = "no mean, because not all finished"
+        if finalist.trial in means:
+            result = f"mean {strategy.settings.metric} {strategy.to_value(means[finalist.trial]):.4g}"
+        repeats = f"repeated as {finalist.repeats[0]} to {finalist.repeats[-1]}"
+        summary.append(("" if summary else "confirmation", f"trial {finalist.trial}, {repeats}: {result}"))
+    if means and all(len({state.trials[n].score for n in finalist.repeats}) == 1 for finalist in finalists):
+        fix = "If your code sets its own seed, take it from ripieno.get_trial().seed or $RIPIENO_SEED"
+        summary.append(("warning", f"all seeds of search.confirm gave the same results. {fix}"))
+    return summary
 
 
 def _summarize_choice(rows: Sequence[TrialRow], chosen: TrialRow, metric: str, folder: Path) -> Pairs:

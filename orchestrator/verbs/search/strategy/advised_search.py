@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from math import inf
@@ -13,12 +13,13 @@ import msgspec
 from ripieno.orchestrator.core.event_and_action_types import (
     Actions,
     Failure,
+    Json,
     Ref,
     Result,
     Work,
     WorkerAvailability,
 )
-from ripieno.orchestrator.core.journaled_choices import ADVICE, recall
+from ripieno.orchestrator.core.journaled_choices import ADVICE, active_choices, recall
 from ripieno.orchestrator.core.objective_function_trial_requests import (
     MAX_PIECE_CHARS,
     NO_TRIAL,
@@ -27,7 +28,7 @@ from ripieno.orchestrator.core.objective_function_trial_requests import (
     STOP_TRIAL,
     TrialDetails,
 )
-from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.errors import OrderRefused, RunFailed
 from ripieno.orchestrator.searching.advisor_interface import Advice, Advisor, Request
 from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Segment
 from ripieno.orchestrator.searching.trial_score import WORST
@@ -192,12 +193,15 @@ class AdvisedTrials(ObjectiveTrials):
         others = (number for number in advised.conversations if number != request.trial)
         is_alone = not any(number in self._state.active and number not in self._state.queued for number in others)
         request = request._replace(is_over=bool(self._state.ended_by), is_alone=is_alone)
+        started = len(self._state.trials)
+        if request.left is None and self.steering.trials is not None:
+            request = request._replace(left=self.steering.trials - started)
         advice = msgspec.convert(recall(ADVICE, lambda: msgspec.to_builtins(self._call_advisor(request))), Advice)
         if advice.failure:
             raise RunFailed(advice.failure)
         if self.advisor is None and _keeps_missed_calls.get():
             self._missed.append((request, advice))
-        advised.demand = advice.demand
+        advised.demand = max(advice.demand, self._count_claimed() - started)
         advised.has_no_trial = False
         if advice.reply:
             advised.conversations[request.trial].unsent += f"{advice.reply}\n"
@@ -216,7 +220,8 @@ class AdvisedTrials(ObjectiveTrials):
             return Advice(failure=f"handling trial {request.trial} raised {type(error).__name__}: {error}")
 
     def _ask_for_trial(self) -> int:
-        advice = self._consult(Request("ask", len(self._state.trials)))
+        number = len(self._state.trials)
+        advice = self._consult(Request("ask", number, config=self.steering.added.get(number, {})))
         self._advised.awaits_trial = advice.is_pending
         return advice.trial
 
@@ -265,6 +270,10 @@ class AdvisedTrials(ObjectiveTrials):
         if self._advised.conversations[number].is_stopped:
             return False
         awaits_result = has_saved and not self._is_optuna  # a Tune trial's result follows its checkpoint
+        if (
+            self._state.ended_by and self.steering.budget_s
+        ):  # the trial began without a limit, so it asks for no verdict
+            awaits_result = False
         return awaits_result or super()._should_continue(number, value, has_saved=has_saved)
 
     def _release(self, number: int) -> None:
@@ -285,6 +294,18 @@ class AdvisedTrials(ObjectiveTrials):
             latest = {f"trial_{self.settings.metric}": self.to_value(trial.score)} if trial.score > WORST else {}
             self._late_metrics = (self._late_metrics or {}) | latest
         super()._check_limits()
+
+    def _complete_config(self, given: dict[str, Json], position: int) -> dict[str, Json]:
+        return super()._complete_config(given, position) if self._is_optuna else given
+
+    def _replan(self, sampled: int, added: Mapping[int, dict[str, Json]]) -> int:
+        if active_choices.get() is None:  # a snapshot is loaded, or a sender tries an order without the advisor
+            return sampled
+        config = next((added[number] for number in added if number not in self.steering.added), {})
+        left = sampled + len(added) - len(self._state.trials)
+        if refusal := self._consult(Request("steer", NO_TRIAL, left=left, config=config)).refusal:
+            raise OrderRefused(refusal)
+        return sampled
 
     def _can_stop_trial(self, number: int) -> bool:
         return super()._can_stop_trial(number) and all(end.trial != number for end in self._advised.ending)

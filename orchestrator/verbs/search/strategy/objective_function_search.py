@@ -310,11 +310,9 @@ class ObjectiveTrials(SteeredSearch):
         is_single = number in self.steering.stopped
         trial.cause = STOPPED_BY_ORDER if is_single else f"the search was ended by {ORDER_TO_FINISH}"
         if not self._has_all_values(trial):
-            trial.score = WORST
+            self._discard(number, trial.status, trial.cause)
         value = self.to_value(trial.score) if trial.score > WORST else None
         self._end_trial(number, active, Status.STOPPED, None, value)
-        if value is None:
-            self._discard(number, Status.STOPPED, trial.cause)
 
     # -- requests -----------------------------------------------------------------------------------------------------
 

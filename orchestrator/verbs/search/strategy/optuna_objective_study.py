@@ -13,6 +13,7 @@ from msgspec import Struct
 from ripieno.orchestrator.core.event_and_action_types import Json
 from ripieno.orchestrator.core.objective_function_trial_requests import SECONDS, TrialDetails
 from ripieno.orchestrator.searching.samplers import BEST
+from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Segment
 from ripieno.orchestrator.searching.trial_score import WORST, Mode
 from ripieno.orchestrator.verbs.search.strategy.trial_ranking import get_rank_key
@@ -57,6 +58,7 @@ class State(Struct):
     sampler_for: int = 0
     unbroken: int = 0  # number of first trials that all handed their sampler on
     system_attrs: dict[str, str] = {}  # of the study
+    is_stopped: bool = False  # a trial has called `study.stop()`
 
 
 class OptunaStudy:
@@ -80,22 +82,35 @@ class OptunaStudy:
     ) -> None:
         self._scope, self._sampler, self._mode, self._objectives, self._first = scope, sampler, mode, objectives, first
         self._sequence = sequence
+        self._trials = scope.trials
+        self._added: Mapping[int, Config] = {}
         self.state = State(list(range(first)))
 
     def next(self) -> Segment | None:
         state, scope = self.state, self._scope
-        if state.started == scope.trials:
+        if state.is_stopped or state.started == self._trials:
             return None
-        config = scope.queued[state.started] if state.started < len(scope.queued) else {}
+        config = self._get_queued(state.started)
         state.running.append(self._first + state.started)
         state.started += 1
         return Segment(state.running[-1], config, scope.epochs)
+
+    def replan(self, sampled: int, added: Mapping[int, Config]) -> int:
+        self._trials = sampled + len(added)
+        self._added = added
+        return sampled
+
+    def _get_queued(self, position: int) -> Config:
+        if position in self._added:
+            return self._added[position]
+        index = position - sum(other < position for other in self._added)
+        return self._scope.queued[index] if index < len(self._scope.queued) else {}
 
     def record_details(self, trial: int, details: TrialDetails) -> None:
         """Keep what a trial has changed in its copy of the study."""
         state = self.state
         if "stop" in details.requests:
-            state.started = self._scope.trials
+            state.is_stopped = True
         if details.study_attrs:
             state.system_attrs = state.system_attrs | details.study_attrs
         if "sampler" in details.optuna:
@@ -114,11 +129,11 @@ class OptunaStudy:
 
     @property
     def epochs(self) -> float:
-        return self._scope.trials * self._scope.epochs
+        return self._trials * self._scope.epochs
 
     @property
     def finished(self) -> bool:
-        return self.state.started == self._scope.trials and not self.state.running
+        return (self.state.is_stopped or self.state.started == self._trials) and not self.state.running
 
     def needed(self) -> Iterable[Checkpoint]:
         return ()
@@ -162,14 +177,13 @@ class OptunaStudy:
         if self._sequence is None:
             return RELEASED_SAMPLERS[name]
         if self._sequence.has_own_sampler:
-            return self._first + self._scope.trials
+            return self._first + self._trials
         if name == "random" and not self._sequence.median_pruner:
             return 0
         return NEWEST_FOR_GP if name == "gp" else NEWEST
 
     def _describe_sequence(self, number: int, sequence: SequenceSettings) -> dict[str, Json]:
         state = self.state
-        queued = self._scope.queued[number - self._first : number - self._first + 1]
         return {
             "metric": sequence.metric,
             "is_sequential": sequence.is_sequential,
@@ -177,7 +191,7 @@ class OptunaStudy:
             "sampler": state.sampler if state.sampler_for == number else "",
             "system_attrs": state.system_attrs,
             "median_pruner": sequence.median_pruner,
-            "queued": [name for config in queued for name in config],
+            "queued": list(self._get_queued(number - self._first)),
         }
 
     def _describe_trial(self, trial: Trial, distributions: dict[str, int]) -> Sequence[Json]:

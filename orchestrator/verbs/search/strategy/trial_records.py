@@ -121,7 +121,7 @@ def find_front(trials: Sequence[Trial], objectives: Mapping[str, Mode]) -> dict[
     """Return the scores of the Pareto-optimal trials, or nothing without additional objectives."""
     scores = {number: (trial.score, *trial.score_objectives(objectives)) for number, trial in enumerate(trials)}
     usable = {number: found for number, found in scores.items() if len(found) > 1 and not trials[number].is_infeasible}
-    return dict(compute_pareto_front(usable))
+    return dict(compute_pareto_front({number: usable[number] for number in usable if trials[number].repeats is None}))
 
 
 def count_causes(trials: Iterable[Trial], statuses: Sequence[Status]) -> list[str]:
