@@ -1,6 +1,6 @@
 """Running trials go on while a sampler or a database is at work. The trials run in real processes.
 
-In each test, a slow call returns only after another trial has had several answers from the engine.
+In most tests, a slow call returns only after another trial has had several answers from the engine.
 """
 
 import time
@@ -18,6 +18,7 @@ from tests.integration.test_objective_processes import open_pool
 from tests.integration.test_optuna_sequences import summarize
 from tests.support.optuna_objectives import discrete, mixed
 from tests.support.slow_samplers import Gate, GatedSampler, GatedStorage
+from tests.unit.engine.test_search_run import search_spec
 
 pytestmark = pytest.mark.filterwarnings("ignore::optuna.exceptions.ExperimentalWarning", "ignore::FutureWarning")
 
@@ -197,3 +198,53 @@ def test_a_trial_asks_its_scheduler_while_a_tune_searcher_is_at_work(gate, obser
     assert [result.metrics["loss"] for result in tuner.fit()] == [1, 2, 3, 4, 5, 6]
     assert all(map(gate.has, ["passed", *(f"told {n}" for n in range(1, 7))]))
     assert replay(ripieno.runs(state="search")[0].folder).same
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("order", [{"add": {"x": 0.125}}, {"trials": 2}, {"finish": True}])
+def test_an_order_is_followed_while_our_sampler_is_at_work(gate, monkeypatch, order):
+    def objective(config):
+        if ripieno.get_trial().number == 0:
+            gate.enter()
+        return config["x"]
+
+    def steer_and_ask(*given):
+        if not gate.has("open"):
+            ripieno.steer("last", **order)
+            gate.set("open")
+        return ask(*given)
+
+    ask = samplers._ask_optuna
+    monkeypatch.setattr(samplers, "_ask_optuna", steer_and_ask)
+    options = {"mode": "min", "method": {"tpe": {"startup": 1}}, "trials": 4, "workers": 2}
+    result = ripieno.search(objective, {"x": ripieno.Float(0, 1)}, **options)
+    assert result.trials["value"].to_pylist()[2:3] == ([0.125] if "add" in order else [])
+    assert replay(result.outcome.folder).same
+
+
+@pytest.mark.soak
+def test_a_study_is_finished_while_it_is_told_of_a_trial(gate, monkeypatch):
+    def objective(trial):
+        if trial.number == 0:
+            gate.enter()
+        return -trial.number
+
+    def steer(sampler, study, trial, *end):
+        if trial.number == 2:
+            ripieno.steer("last", finish=True)
+            gate.set("open")
+
+    monkeypatch.setattr(optuna.samplers.RandomSampler, "after_trial", steer)
+    study = optuna.create_study(sampler=optuna.samplers.RandomSampler(0))
+    result = ripieno.search(objective, study=study, trials=9, workers=2)
+    assert (result.best_value, study.best_value, len(result.trials)) == (-2, -2, 3)
+    assert all(trial.state.is_finished() for trial in study.trials)
+    assert replay(result.outcome.folder).same
+
+
+@pytest.mark.soak
+def test_a_search_of_a_task_runs_all_trials_and_replays(tmp_path):
+    spec = search_spec(tmp_path, {"asha": {"propose": "tpe", "startup": 2}}, workers=2, trials=6)
+    outcome = run_lifecycle.start(spec, open_pool=open_pool)
+    trials = ripieno.SearchResult.load("last", state=outcome.folder.parent).trials
+    assert (outcome.outcome, len(trials), replay(outcome.folder).same) == ("done", 6, True)
