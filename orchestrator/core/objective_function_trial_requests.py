@@ -92,6 +92,14 @@ def thin_points(points: list[tuple[float, float]]) -> None:
         del points[1:-1:2]
 
 
+def split_logged(result: Result) -> tuple[bytes, Result]:
+    """Take off the line of JSON, if any, that precedes a result's `TrialDetails`. It is logged, not journaled."""
+    if not result.report.startswith(b"{"):
+        return b"", result
+    line, _, details = result.report.partition(b"\n")
+    return line, result._replace(report=details)
+
+
 def has_checkpoint(result: Result) -> bool:
     """Return True if a trial's work item has ended with a new checkpoint."""
     return SAVED in result.metrics or CHECKPOINT in result.outputs

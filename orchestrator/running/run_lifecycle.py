@@ -267,7 +267,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
     memory = MemoryMonitor(
         hooks.fork_server.name if hooks.fork_server else None, get_shared_memory_path(run.files.path)
     )
-    with memory, RunOutput(run.files, serve_checkpoints(run)), ExitStack() as workers:
+    with memory, RunOutput(run.files, serve_checkpoints(run)) as output, ExitStack() as workers:
         for notice in run.verb.notices(run.spec):
             _log.warning("training_warning", message=notice)
         try:
@@ -277,6 +277,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             pool = None if restored.finished and not run.spec.task else _open_pool(run, hooks, executor, workers)
             if tracker and isinstance(pool, RemotePool):
                 pool.usage.log_metrics = tracker.log_system_metrics
+                pool.add_record = output.add_record
             if isinstance(pool, RemotePool) and start_reporter.can_requeue:
                 await_workers(restored, pool, hooks.stop)
             device = _check_device(run, restored, executor) if resumed else ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Mapping
 from math import inf, isfinite
@@ -42,6 +43,15 @@ class ReportLog:
         """Drop an only report that equals the trial's result, which MLflow gets anyway. Short trials then send none."""
         if self._reports == 1 and all(isfinite(value) and metrics[name] == value for name, value, _, _ in self._points):
             self._points = []
+
+    def take_line(self) -> bytes:
+        """Return a small batch as a line of JSON for a result to carry, which saves a round trip. Flush a large one."""
+        line = b""
+        if 0 < len(self._points) <= METRICS_PER_RECORD:
+            line = json.dumps({**self._fields, "points": self._points}).encode() + b"\n"
+            self._points = []
+        self.flush()
+        return line
 
     def flush(self) -> None:
         for start in range(0, len(self._points), METRICS_PER_RECORD):

@@ -199,7 +199,8 @@ class ObjectiveExecutor:
         )
         if ended and trial.points and params.keys().isdisjoint(("resume", "reported")):
             trial.log.omit_result(trial.metrics)
-        trial.log.flush()  # before the result, so that no curve lacks a step that the journal has
+        if self._in_process:
+            trial.log.flush()
         outputs: dict[str, Ref] = {}
         if trial.saved and (failure := self._store_checkpoint(trial, trial.saved, work.id, outputs)):
             self._end(number, stop=True, failed=True)
@@ -208,7 +209,7 @@ class ObjectiveExecutor:
         metrics |= {f"{POINT}{step!r}": value for step, value in trial.points}
         metrics |= {PRUNED: 1.0} if trial.is_pruned else {}
         metrics |= {SAVED: 1.0} if CHECKPOINT in trial.details else {}
-        metrics.report = trial.take_details()
+        metrics.report = trial.log.take_line() + trial.take_details()
         trial.points, trial.saved = [], None
         if failure is not None:
             raise WorkFailed(failure, metrics)

@@ -49,7 +49,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Result,
     Work,
 )
-from ripieno.orchestrator.core.objective_function_trial_requests import RUN_TRIAL
+from ripieno.orchestrator.core.objective_function_trial_requests import RUN_TRIAL, split_logged
 from ripieno.orchestrator.errors import ValueStoreFull
 from ripieno.orchestrator.worker_pools.command_hang_detection import HangDetector
 from ripieno.orchestrator.worker_pools.command_relocation import CommandRelocation
@@ -121,6 +121,7 @@ class RemotePool:
         fixed_workers: Those that stay even if they have no work.
         hang_detector: Watches the run's command, if it is set.
         usage: The use of the workers' hosts and GPUs, which the launcher passes to `record_usage`.
+        add_record: Stores the reports that a trial's result carries; see `OutputReceiver`.
         exports: Stores the outputs of exports, on a background thread.
         recover: Recomputes optimizer state that was lost with the aggregator. One on another host uploads that state
             only for a snapshot.
@@ -173,6 +174,7 @@ class RemotePool:
         self.usage = WorkerUsage()
         self.record_usage = self.usage.record
         self.exports = ExportStorage()
+        self.add_record: Callable[[str, bytes, None], None] = lambda source, record, file: None
         self._values = SharedFolder(folder, create=False)
         self._launcher = launcher
         self._launching = Lock()  # set_members() may race with close()
@@ -469,6 +471,7 @@ class RemotePool:
         if (assignment := self._outstanding.by_key.get(key)) is None:
             return []  # already timed out or failed
         work = assignment.work
+        result = self._take_logged(result) if work.kind == RUN_TRIAL else result
         if self.hang_detector is not None:
             self.hang_detector.note_result(work, result)
         if work.kind == COMMAND:
@@ -500,6 +503,13 @@ class RemotePool:
         self._outstanding.remove(key)
         self._outstanding.record_duration(work.kind, took_s)
         return [result]
+
+    def _take_logged(self, result: Result) -> Result:
+        """Store a trial's reports before its result is journaled, so that no curve lacks a step of the journal."""
+        record, result = split_logged(result)
+        if record:
+            self.add_record(result.worker, record, None)
+        return result
 
     def _handle_device_error(self, item: Assignment, result: Result, error: Failure) -> list[Event]:
         """Fail the work, and end its worker if that must move or cannot use its device any more."""
