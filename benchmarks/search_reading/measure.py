@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -17,7 +18,7 @@ from benchmarks.search_reading.killed_search import NAME, REPORT_S, REPORTS, wri
 from ripieno.orchestrator.verbs.search.strategy.objective_function_search import PROGRESS_S
 
 RIPIENO = (sys.executable, "-m", "ripieno")
-REPEATS = 5
+REPEATS = 3
 WITHIN_S = 200.0
 
 
@@ -26,6 +27,14 @@ def _time_show(project: Path, best: float) -> float:
     shown = subprocess.run([*RIPIENO, "show", NAME], cwd=project, capture_output=True, text=True, check=True)
     assert f"loss {best:.4g}" in shown.stdout, shown.stdout
     return time.monotonic() - began_s
+
+
+def _kill_with_children(engine: psutil.Process) -> None:
+    """End the run at once. After a stop, it would replay its whole journal for the summary."""
+    with suppress(psutil.NoSuchProcess):
+        for process in [engine, *engine.children(recursive=True)]:
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
 
 
 def _time_resume(project: Path, marker: Path) -> float:
@@ -40,13 +49,13 @@ def _time_resume(project: Path, marker: Path) -> float:
                 time.sleep(0.05)
             return time.monotonic() - began_s
         finally:
-            engine.terminate()
+            _kill_with_children(engine)
 
 
 def measure(*, quick: bool) -> Report:
     """Measure a search whose trials report once a second."""
     trials = 1_000 if quick else 20_000
-    with TemporaryDirectory() as folder:
+    with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         project = Path(folder)
         marker = project / "started"
         best = write_killed_search(project, marker, trials, round(PROGRESS_S / REPORT_S))
