@@ -8,8 +8,9 @@ from shutil import rmtree
 
 from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.engine_interfaces import Observer
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch, Result
+from ripieno.orchestrator.core.event_and_action_types import NO_ACTIONS, Actions, EventBatch, Result
 from ripieno.orchestrator.core.objective_function_trial_requests import SAVED
+from ripieno.orchestrator.journal.records import Kept
 from ripieno.orchestrator.running.run_storage_handles import OpenRun
 from ripieno.orchestrator.search_objectives.checkpoint_transfer import CheckpointServer
 from ripieno.orchestrator.storage.checkpoint_folders import CheckpointFolders
@@ -66,11 +67,15 @@ class _CheckpointSweeper:
         self._kept = set(self._folders.list_work_ids())
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
+        if actions is NO_ACTIONS:  # the run has failed, and a resume continues from before this batch
+            return
         results = (event for event in batch.events if isinstance(event, Result))
         may_have_written = any(result.failure or SAVED in result.metrics for result in results)
         if not (self._kept or may_have_written):
             return
         kept = {*self._strategy.list_checkpoints(), *self._run.backup.list_held_checkpoints()}
+        if self._kept - kept:
+            self._run.journal.append(Kept({}))  # a resume would drop a batch that a failure follows directly
         if kept != self._kept or may_have_written:
             self._kept = kept
             writing = {work.id for work in iter_unfinished_work(self._core)}

@@ -13,14 +13,16 @@ import pytest
 
 from ripieno.cluster.launchers.local_launcher import LocalProcesses
 from ripieno.cluster.log_streaming import OUTPUT_ENV
+from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.replay.restore_backup import fetch_run
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.running.run_lifecycle import WarningLog, resume, start
 from ripieno.orchestrator.running.worker_log_collection import RunOutput
 from ripieno.orchestrator.search_objectives.checkpoint_transfer import CheckpointClient
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.tensor_store.saved_checkpoints import CheckpointReplaced, copy_saved_checkpoint
+from ripieno.orchestrator.verbs.search.strategy.objective_function_search import ObjectiveTrials
 from ripieno.orchestrator.workers.worker_launch import describe_members, open_remote_pool
 from tests.integration.test_objective_processes import open_pool
 from tests.support.digits_runs import StopAfter
@@ -184,3 +186,19 @@ def test_a_trial_that_saves_faster_than_the_run_deletes_has_at_most_three_checkp
     assert_is_done(start(make_spec(), open_pool=open_pool, name="a"))
     assert max(counts) <= 3
     assert len(read_notes(Path())) == 9
+
+
+@pytest.mark.parametrize("fails_in_batch", [True, pytest.param(False, marks=pytest.mark.soak)])
+def test_a_run_that_fails_beside_a_new_checkpoint_resumes_from_a_stored_one(monkeypatch, fails_in_batch):
+    def fail(strategy):
+        if any(trial.epochs >= 4 for trial in strategy.progress.trials.values()):
+            raise RunFailed("the cluster is gone")
+        return []
+
+    with monkeypatch.context() as patch:
+        if fails_in_batch:
+            patch.setattr(ObjectiveTrials, "_check_limits", fail)
+        else:
+            patch.setattr(WarningLog, "observe", lambda log, *_: fail(log._strategy))
+        assert "the cluster is gone" in start(make_spec(), open_pool=open_pool, name="a").reason
+    assert_is_done(resume(Path("runs/a"), open_pool=open_pool))
