@@ -141,7 +141,7 @@ class Engine:
         for observer in self.observers:
             if start_clock := getattr(observer, "start_clock", None):  # a view shows the time before the first batch
                 start_clock(self.core.state.now_s)
-        for batch, actions in run_event_loop(self.core, self.pool, self._journal_and_handle):
+        for batch, actions in run_event_loop(self.core, self.pool, self._journal_and_handle, self.take_orders):
             if self.statistics:  # before a snapshot of this batch
                 self.statistics.observe(batch, actions)
             self._manage_values(batch, actions)
@@ -265,8 +265,6 @@ class Engine:
         shards: list[Ref] = []
         if not self.core.state.stopped_by and (request := self.get_stop_request()):
             batch = batch._replace(stop=request)
-        if orders := self.take_orders():
-            batch = batch._replace(orders=tuple(orders))
         if refs := find_irreplaceable_refs(self.core, batch):
             self.values.keep(refs)
         elif refs := [*self._find_unreproducible(batch), *find_exported_refs(self.core, batch)]:

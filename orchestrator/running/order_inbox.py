@@ -25,7 +25,6 @@ class OrderInbox:
         self._run = run
         self._answers = core.state.answers
         self._found = read_orders(run.files, self._answers)  # these take effect before any trial starts
-        self._taken: Sequence[Order] = ()
 
     @contextmanager
     def watch(self, wake_engine: Callable[[], None]) -> Iterator[None]:
@@ -47,15 +46,14 @@ class OrderInbox:
 
     def take(self) -> Sequence[Order]:
         """Return the orders for the next event batch."""
-        self._taken = [order for order in self._found if order.id not in self._answers]
-        return self._taken
+        return [order for order in self._found if order.id not in self._answers]
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
-        if not self._taken:
+        if not batch.orders:
             return
         self._run.journal.sync()
         self._run.backup.request()
-        for order in self._taken:
+        for order in batch.orders:
             if (answer := self._answers.get(order.id)) is None:  # the run has failed before it
                 continue
             if answer.is_accepted:

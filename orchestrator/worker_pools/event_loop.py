@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch, Order
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.core import Core
@@ -13,7 +13,10 @@ if TYPE_CHECKING:
 
 
 def run_event_loop(
-    core: Core, pool: Pool, handle: Callable[[EventBatch], Actions] | None = None
+    core: Core,
+    pool: Pool,
+    handle: Callable[[EventBatch], Actions] | None = None,
+    take_orders: Callable[[], Sequence[Order]] = tuple,
 ) -> Iterator[tuple[EventBatch, Actions]]:
     """Yield each event batch with its actions, after applying them to the pool, until the core finishes.
 
@@ -23,6 +26,8 @@ def run_event_loop(
     discard = getattr(pool, "discard", lambda work_ids: None)  # only pools that transfer outputs have it
     while not core.finished:
         batch = pool.wait(core.deadline_s)
+        if orders := take_orders():
+            batch = batch._replace(orders=tuple(orders))
         actions = handle(batch)
         pool.cancel(actions.cancel)
         if actions.late:
