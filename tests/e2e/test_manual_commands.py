@@ -17,9 +17,11 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
+from ripieno import SearchResult
 from ripieno.orchestrator.controller.engine_processes import stop_local_engines
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.replay.run_status import read_status
+from ripieno.orchestrator.verbs.search.strategy.search_steering import STOPPED_BY_ORDER
 from tests.support.ray_environment import make_ray_home
 from tests.support.ray_head import ray_head
 from tests.unit.test_docs import EXAMPLES, MANUAL, PAGES, ROOT, blocks
@@ -181,12 +183,19 @@ def test_federated_lora_learns_from_skewed_rows_and_saves_only_the_adapter(tmp_p
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1200)
 def test_the_search_tutorial_serves_a_model_that_beats_the_best_trial(tmp_path: Path) -> None:
-    output = follow_tutorial("tutorial-search.md", tmp_path)
+    try:
+        output = follow_tutorial("tutorial-search.md", tmp_path)
+    finally:
+        stop_local_engines(Queue(tmp_path / "runs"))
     searched, merged = (read_status(tmp_path / "runs" / run).metrics["test_accuracy"] for run in ("sweep", "merged"))
     assert merged > searched > 0.7
     assert float(re.findall(r"served accuracy ([\d.]+)", output)[0]) == pytest.approx(merged, abs=1e-3)
+    steered = SearchResult.load("long", state=tmp_path / "runs").trials.to_pydict()
+    assert 100 <= len(steered["trial"]) < 1000
+    assert (steered["cause"].count(STOPPED_BY_ORDER), steered["config.optimizer.lr"].count(0.013)) == (1, 1)
+    assert read_status(tmp_path / "runs/early").status == "done"
 
 
 @pytest.mark.soak
