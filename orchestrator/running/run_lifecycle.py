@@ -416,7 +416,6 @@ def _drive_core(
     search = run.spec.search
     has_threads = search is not None and isinstance(pool, RemotePool)
     inbox = OrderInbox(run, core)
-    watching = [inbox, *watching]
     with (
         inbox.watch(pool.interrupt),
         publish_trials(run.spec, run.files, core.strategy) as publishers,
@@ -425,7 +424,7 @@ def _drive_core(
         ThreadPoolExecutor(1, thread_name_prefix="snapshot") as writer,
         free_checkpoints(run, core) as sweepers,
     ):
-        watching = [*sweepers, *watching]
+        watching = [*publishers, *sweepers, inbox, *watching]
 
         def on_snapshot(now_s: float, duration_s: float) -> None:
             interval.restart(now_s, duration_s)
@@ -434,7 +433,6 @@ def _drive_core(
             run.backup.request()
 
         background = writer.submit if isinstance(pool, RemotePool) else run_now  # other pools' clocks are virtual
-        watching = [*publishers, *watching]
         engine = Engine(
             core, pool, run.journal, run.values, run.snapshots, interval.is_due, watching, on_snapshot, background
         )

@@ -77,7 +77,7 @@ def write_objective_results(finished: FinishedRun) -> Results:
     tracked = [] if finished.spec.tracking.trial_runs == "none" else best
     children = [build_trial_run(strategy, row.trial, is_kept=True) for row in tracked]
     trials_folder = finished.files.path / "trials"
-    tags = tag_failed_trials({row.trial: row.cause for row in rows})
+    tags = tag_failed_trials({row.trial: row.cause for row in rows if row.status != Status.STOPPED})
     summary = [*_summarize_trials(strategy, rows), *lost]
     if not search.has_metric:
         summary.append(("chosen", "none, because the sweep has no metric. The table has the logged metrics"))

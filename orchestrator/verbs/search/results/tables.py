@@ -86,7 +86,11 @@ def write_search(
     if base := finished.spec.federate:
         described = [*(trial.row for trial in best), *others]
         children = [_tag_method(child, base, row) for child, row in zip(children, described, strict=True)]
-    return replace(kept, children=children, tags=tag_failed_trials({row.trial: row.cause for row in rows}))
+    return replace(
+        kept,
+        children=children,
+        tags=tag_failed_trials({row.trial: row.cause for row in rows if row.status != Status.STOPPED}),
+    )
 
 
 def _tag_method(child: ChildRun, base: Federate, row: TrialRow) -> ChildRun:
