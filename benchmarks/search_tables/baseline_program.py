@@ -34,6 +34,8 @@ FLIGHT_BUDGETS = (128, 512)
 They have no seed noise, which would make up most of every method's regret after so many trials.
 """
 
+MAX_GP_TRIALS = 128  # its searches of 512 trials would take over an hour
+
 METHODS: Mapping[str, Methods] = {"curves": CURVES, "tables": WHOLE, **dict.fromkeys(FLIGHTS, IN_FLIGHT)}
 
 
@@ -42,7 +44,8 @@ def run_search(
 ) -> Iterator[tuple[int, float]]:
     """Yield each budget with the true accuracy of the trial that the search would return then."""
     entry, ranges = methods[name], suite.ranges(task)
-    for budgets in [[one] for one in suite.budgets] if entry.sized else [suite.budgets]:
+    scored = [budget for budget in suite.budgets if name != "gp" or budget <= MAX_GP_TRIALS]
+    for budgets in [[one] for one in scored] if entry.sized else [scored]:
         method = entry.make(SearchProblem(ranges, suite.epochs, seed, budgets[-1]))
         yield from zip(budgets, _simulate_search(method, suite, task, seed, curves, budgets, slots), strict=True)
 

@@ -3,7 +3,7 @@
 `curves` uses LCBench's learning curves, for searchers with early stopping. `tables` uses the final results in
 NAS-Bench-201 and HPOBench. A search is one task and one seed, the same for all methods. It is scored by the fully
 trained accuracy of the trial that it would return, and regret is the gap to the best known accuracy.
-`--part flight` searches the tables with 4, 64 and 256 trials in flight. `--part 'flight: gp'` takes over an hour.
+`--part flight` searches the tables with 4, 64 and 256 trials in flight. `--part 'flight: gp'` does so for `gp`.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ def _run_searches(folder: Path, selected: Sequence[str], quick: bool) -> Sequenc
 def _rows(suite: str, budget: int, searches: Sequence[Search], methods: Sequence[str]) -> Iterator[dict[str, Any]]:
     found = [_accuracies(search, budget) for search in searches]
     best = [max(row["best"] for row in search.values()) for search in searches]
-    for method in methods:
+    for method in [method for method in methods if method in found[0]]:
         regrets = [
             max(top, *by_method.values()) - by_method[method] for by_method, top in zip(found, best, strict=True)
         ]
@@ -126,7 +126,7 @@ def _rows(suite: str, budget: int, searches: Sequence[Search], methods: Sequence
 
 
 def _accuracies(search: Search, budget: int) -> Mapping[str, float]:
-    return {name: row["accuracies"][str(budget)] for name, row in search.items()}
+    return {name: row["accuracies"][str(budget)] for name, row in search.items() if str(budget) in row["accuracies"]}
 
 
 def _rank(found: Mapping[str, float], method: str) -> float:
