@@ -1,17 +1,14 @@
-"""Unpickling of the objects in results, without importing the user's modules. This is no defense against a pickle."""
+"""Unpickling of the objects in results, whose modules may be missing. This is no defense against a pickle."""
 
 from __future__ import annotations
 
 import io
 import pickle
-import sys
 import zlib
 from base64 import b64decode
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from importlib import import_module
-from importlib.util import find_spec
-from pathlib import Path
 from typing import Any
 
 from ripieno.orchestrator.errors import BadInput
@@ -24,11 +21,11 @@ _is_loading = ContextVar("is_loading", default=False)
 
 
 class StandIn:
-    """The base of the classes that take the place of a class, function or module that was not imported."""
+    """The base of the classes that take the place of a class, function or module that cannot be imported."""
 
     def __new__(cls, *arguments: Any, **options: Any) -> Any:
         if not _is_loading.get():
-            raise BadInput(f"{cls.__name__} was not loaded. Import {cls.__module__} before you read the results.")
+            raise BadInput(f"{cls.__name__} cannot be imported from {cls.__module__}. Add its folder to PYTHONPATH.")
         return super().__new__(cls)
 
     def __setstate__(self, state: Any) -> None:
@@ -65,11 +62,17 @@ class _ResultUnpickler(pickle.Unpickler):
         if (module, name) == ("builtins", "getattr"):
             return lambda owner, attribute: owner if _is_stand_in(owner) else getattr(owner, attribute)
         if (module, name) in _IMPORTERS:
-            return lambda other: import_module(other) if _may_import(other) else self._make_stand_in(other, other)
+            return self._import_module
         try:
-            return super().find_class(module, name) if _may_import(module) else self._make_stand_in(module, name)
-        except (ImportError, AttributeError):
+            return super().find_class(module, name)
+        except (Exception, SystemExit):  # the user's modules may raise anything
             return self._make_stand_in(module, name)
+
+    def _import_module(self, module: str) -> Any:
+        try:
+            return import_module(module)
+        except (Exception, SystemExit):
+            return self._make_stand_in(module, module)
 
     def _make_stand_in(self, module: str, name: str) -> type:
         self.is_complete = False
@@ -82,7 +85,7 @@ def load_with_stand_ins(pickled: bytes | str, shared: Mapping[Any, Any] = {}) ->
 
 
 def load_if_available(pickled: bytes | str, get_shared: Callable[[], Mapping[Any, Any]] = dict) -> Any:
-    """Load a pickle or its text. Raises ObjectUnavailable if it needs a module of the user that is not imported."""
+    """Load a pickle or its text. Raises ObjectUnavailable if it needs a module that cannot be imported."""
     unpickler = _ResultUnpickler(_to_bytes(pickled), get_shared)
     try:
         value = unpickler.load()
@@ -99,13 +102,3 @@ def _to_bytes(pickled: bytes | str) -> bytes:
 
 def _is_stand_in(value: Any) -> bool:
     return issubclass(value if isinstance(value, type) else type(value), StandIn)
-
-
-def _may_import(module: str) -> bool:
-    """Return whether a module is imported already, or belongs to Python or to an installed library."""
-    package = module.partition(".")[0]
-    if module in sys.modules or package in sys.stdlib_module_names or package == "ripieno":
-        return True
-    found = find_spec(package)
-    places = [found.origin or "", *(found.submodule_search_locations or ())] if found else []
-    return any({"site-packages", "dist-packages"}.intersection(Path(place).parts) for place in places)

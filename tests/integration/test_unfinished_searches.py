@@ -251,7 +251,7 @@ def train(config):
 
 
 @pytest.mark.parametrize("is_published", [True, *soak_only(False)])
-def test_an_experiment_is_read_without_importing_its_code(tmp_path, monkeypatch, is_published):
+def test_an_experiment_is_read_with_or_without_the_classes_in_its_configs(tmp_path, monkeypatch, is_published):
     (tmp_path / "own_classes.py").write_text(PROJECT)
     monkeypatch.syspath_prepend(tmp_path)
     own = import_module("own_classes")
@@ -262,10 +262,12 @@ def test_an_experiment_is_read_without_importing_its_code(tmp_path, monkeypatch,
             tuner.fit()
         if not is_published:
             RunFolder(ripieno.runs(state="search")[0].folder).trial_log.unlink()
-        assert tuner.get_results()[1].config["net"] is own.Net
-        assert isinstance(tuner.get_results()[0].error, own.Diverged)
+        del sys.modules["own_classes"]
+        assert tuner.get_results()[1].config["net"] is sys.modules["own_classes"].Net
+        assert isinstance(tuner.get_results()[0].error, sys.modules["own_classes"].Diverged)
     finally:
         del sys.modules["own_classes"]
+    (tmp_path / "own_classes.py").unlink()
     results = tune.Tuner.restore("search").get_results()
     best = results.get_best_result()
     assert "own_classes" not in sys.modules
@@ -330,3 +332,16 @@ def test_the_scheduler_and_the_searcher_have_their_own_metrics(tmp_path):
     assert SearchResult.load("last", state=analysis.experiment_path).best_value == 90
     kept = [json.loads(file.read_text())[0] for file in Path(analysis.trials[0].path).glob("checkpoint_*/state")]
     assert sorted(kept) == [1, 9]
+
+
+@pytest.mark.soak
+def test_reading_plain_results_imports_no_scheduler(tmp_path, monkeypatch):
+    (tmp_path / "own_classes.py").write_text(PROJECT)
+    monkeypatch.syspath_prepend(tmp_path)
+    scheduler = import_module("own_classes").Scheduler()
+    try:
+        make_tuner(descend, {"lr": tune.grid_search([0.1, 0.2])}, scheduler=scheduler).fit()
+    finally:
+        del sys.modules["own_classes"]
+    assert len(tune.Tuner.restore("search").get_results()) == 2
+    assert "own_classes" not in sys.modules
