@@ -14,6 +14,7 @@ ONE_BATCH = "DDP, one batch of 16"
 SHARDED = "FSDP2, 8 batches of 2"
 SLOW_RANK = "DDP, 4 batches of 4, one slow rank"
 LONG_TRAININGS = ("Fashion-MNIST long", "MNIST-1D long")
+LARGE_CHECKPOINTS = {"checkpoint, MB": 200}
 EMPTY_TRIALS = {"trial, s": 0, "trials": 1000}
 LONG_TRIALS = {"trial, s": 10}
 
@@ -165,6 +166,16 @@ GOALS = (
           divide("whole, s", "system", "Ripieno", "Ray Tune", EMPTY_TRIALS), "≤", 0.35),
     Check("search_throughput", "A Tune script with trials of 10 s: time to exit over Ray Tune's",
           divide("whole, s", "system", "Ripieno", "Ray Tune", LONG_TRIALS), "≤", 1),
+    Check("search_throughput", "A Tune script with checkpoints of 200 MB: time to exit over Ray Tune's",
+          divide("whole, s", "system", "Ripieno", "Ray Tune", LARGE_CHECKPOINTS), "≤", 1),
+    Check("search_throughput", "The same script: most checkpoints of a trial on disk",
+          select("checkpoints per trial", LARGE_CHECKPOINTS, system="Ripieno"), "≤", 3),
+    Check("search_throughput", "The same script: the engine's MB above those without checkpoints",
+          select("peak, MB", LARGE_CHECKPOINTS, system="Ripieno") - select("peak, MB", {"checkpoint, MB": 0}),
+          "≤", 100),
+    Check("search_reading", "`show` of an unfinished search with 20,000 trials, s", select("show, s", trials=20_000), "≤", 3),
+    Check("search_reading", "Its resume until the first trial, s", select("resume, s", trials=20_000), "≤", 30),
+    Check("tracking", "MLflow's lag behind 64 trials, s", select("longest lag, s", trials=64), "≤", 15),
     Check("search_throughput", "Empty trials per second of a Task",
           select("trials/s", system="Ripieno", method=("random", "asha"), slots=8, trials=10_000), "≥", 5000),
     Check("search_quality", "AutoHAS on transformers' models: points above tuned ASHA",

@@ -461,7 +461,8 @@ TABLES: Mapping[str, Callable[[], str]] = {
         where=lambda row: row["budget, trainings"] == 50,
     ),
     "search_flight": Table(
-        "search_tables --part flight", "search_tables_flight", {"Trials": "budget, trainings", "Method": "method"},
+        "search_tables --part flight", "search_tables_flight search_tables_flight_gp",
+        {"Trials": "budget, trainings", "Method": "method"},
         pivot=("world", REGRET),
     ),
     "autohas_grid": Table(
@@ -499,6 +500,19 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "tune_sizes": Table(
         "search_throughput --part tune_sizes", "search_throughput_tune_sizes",
         {"Trials": "trials", "Trials/s": "trials/s", "Process, s": "whole, s", "Peak memory, MiB": "peak, MiB"},
+    ),
+    "trial_checkpoints": Table(
+        "search_throughput --part checkpoints", "search_throughput_checkpoints",
+        {"System": "system", "Checkpoint, MB": "checkpoint, MB", "Process, s": "whole, s", "Trials, s": "trials, s",
+         "Most checkpoints of a trial": "checkpoints per trial", "Peak memory, MB": "peak, MB"},
+    ),
+    "search_reading": Table(
+        "search_reading", "search_reading",
+        {"Trials": "trials", "Reports each": "reports", "`show`, s": "show, s", "`resume`, s": "resume, s"},
+    ),
+    "tracking_lag": Table(
+        "tracking --part lag", "tracking_lag",
+        {"Trials": "trials", "Median lag, s": "median lag, s", "Longest lag, s": "longest lag, s"},
     ),
     "controller_load": Table(
         "controller_load", "controller_load",
