@@ -205,6 +205,7 @@ class TuneAdvisor:
         advice.notes = self._make_codec().dump(answers) if answers else ""
         advice.is_pending = request.kind == "ask" and advice.trial < 0 and queue.was_pending
         advice.released = self._release_checkpoints()
+        advice.checkpoint = request.checkpoint if request.checkpoint in self._state.held else ""
         advice.demand = self._count_demand()
         return advice
 
@@ -322,7 +323,6 @@ class TuneAdvisor:
             else:
                 self._handle_result(trial, attempt, message, request._replace(is_over=False))
         advice.is_ending = attempt.reply in (SAVE, END)
-        advice.checkpoint = request.checkpoint if request.checkpoint in self._state.held else ""
         if trial.status != trial.RUNNING and not advice.is_ending:
             advice.status = "stopped"
         return advice

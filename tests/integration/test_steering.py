@@ -13,7 +13,9 @@ from ripieno.errors import OrderRefused
 from ripieno.orchestrator.preflight.validate_spec import check_statically
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running import order_inbox, order_sending, run_lifecycle
+from ripieno.orchestrator.spec import Search
 from tests.integration.test_objective_processes import open_pool
+from tests.support.tracked_runs import until
 
 pytestmark = pytest.mark.filterwarnings("ignore::optuna.exceptions.ExperimentalWarning", "ignore::FutureWarning")
 
@@ -207,3 +209,53 @@ def test_finalists_are_repeated_with_the_next_seeds(kind):
     assert result.best_config == {"x": min(row["config.x"] for row in finalists)}
     extended = ripieno.search(objective, SPACE, trials=1, extends="last", **options).trials.to_pylist()
     assert [row["rank"] is None for row in extended] == [4 <= number < 10 for number in range(11)]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("order", [{"finish": True}, {"stop_trial": 0}])
+def test_tune_gets_the_result_and_checkpoint_at_which_an_order_stops_a_trial(owner, monkeypatch, tmp_path, order):
+    from ripieno import tune
+
+    monkeypatch.setattr("ripieno.orchestrator.verbs.search.strategy.objective_function_search.PROGRESS_S", 600)
+    owner.state = tmp_path / "results/sweep"
+    saves = []
+
+    def observe(batch, actions):
+        if len(saves) == 1:  # this batch has the first result, and the next one the second checkpoint
+            saves.append(ripieno.steer("last", state=owner.state, **order))
+        saves.extend(done for done in actions.completed if "saved" in done.result.metrics)
+
+    def take(inbox, take=order_inbox.OrderInbox.take):
+        inbox._found = order_inbox.read_orders(inbox._run.files, inbox._answers)
+        return take(inbox)
+
+    def train(config):
+        for step in range(1, 100):
+            (tmp_path / "saved/step").write_text(str(step))
+            tune.report({"score": step}, checkpoint=tune.Checkpoint.from_directory(tmp_path / "saved"))
+
+    Path("saved").mkdir()
+    owner.observe = observe
+    monkeypatch.setattr(order_inbox.OrderInbox, "take", take)
+    analysis = tune.run(train, metric="score", mode="max", storage_path=str(owner.state.parent), name="sweep")
+    best = ripieno.SearchResult.load("last", state=owner.state).best_value
+    assert best == analysis.best_result["score"] == int(Path(analysis.best_checkpoint.path, "step").read_text()) < 99
+
+
+@pytest.mark.soak
+def test_a_tune_checkpoint_is_freed_if_its_own_result_ends_its_use(owner, tmp_path):
+    from ripieno import tune
+
+    def train(config):
+        tune.report({"score": 1}, checkpoint=tune.Checkpoint.from_directory(tmp_path / "saved"))
+
+    def count_stored():
+        return len([*tmp_path.glob("sweep/*/values/checkpoints/trial-*")])
+
+    Path("saved").mkdir()
+    Path("saved/weights").touch()
+    keep = Search.model_fields["keep"].default
+    owner.observe = lambda *_: until(lambda: count_stored() <= keep + 2, 20)
+    options = {"stop": {"score": 1}, "num_samples": keep + 5, "max_concurrent_trials": 1}
+    analysis = tune.run(train, metric="score", mode="max", storage_path=str(tmp_path), name="sweep", **options)
+    assert all(Path(trial.checkpoint.path, "weights").exists() for trial in analysis.trials)

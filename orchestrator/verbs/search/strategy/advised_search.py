@@ -27,6 +27,7 @@ from ripieno.orchestrator.core.objective_function_trial_requests import (
     SECONDS,
     STOP_TRIAL,
     TrialDetails,
+    has_checkpoint,
 )
 from ripieno.orchestrator.errors import OrderRefused, RunFailed
 from ripieno.orchestrator.searching.advisor_interface import Advice, Advisor, Request
@@ -262,19 +263,15 @@ class AdvisedTrials(ObjectiveTrials):
         advice = self._consult(Request("tell", number, messages, active.checkpoint.ref if active.checkpoint else ""))
         if advice.checkpoint and active.checkpoint:
             self._advised.checkpoints[advice.checkpoint] = active.checkpoint
-        active.is_ending = advice.is_ending or bool(conversation.received)
+        awaits_result = has_checkpoint(result) and not self._is_optuna  # a Tune trial's result follows its checkpoint
+        active.is_ending = advice.is_ending or awaits_result or bool(conversation.received)
         conversation.is_stopped = advice.status == "stopped"
         return value
 
     def _should_continue(self, number: int, value: float | None, *, has_saved: bool) -> bool:
         if self._advised.conversations[number].is_stopped:
             return False
-        awaits_result = has_saved and not self._is_optuna  # a Tune trial's result follows its checkpoint
-        if (
-            self._state.ended_by and self.steering.budget_s
-        ):  # the trial began without a limit, so it asks for no verdict
-            awaits_result = False
-        return awaits_result or super()._should_continue(number, value, has_saved=has_saved)
+        return super()._should_continue(number, value, has_saved=has_saved)
 
     def _release(self, number: int) -> None:
         if number != NO_TRIAL:
