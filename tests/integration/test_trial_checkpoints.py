@@ -3,10 +3,13 @@
 import json
 import os
 import shutil
+import signal
+import socket
 import time
 import tracemalloc
 from contextlib import ExitStack
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -18,7 +21,7 @@ from ripieno.orchestrator.replay.restore_backup import fetch_run
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.run_lifecycle import WarningLog, resume, start
 from ripieno.orchestrator.running.worker_log_collection import RunOutput
-from ripieno.orchestrator.search_objectives.checkpoint_transfer import CheckpointClient
+from ripieno.orchestrator.search_objectives.checkpoint_transfer import CheckpointClient, _Channel
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.tensor_store.saved_checkpoints import CheckpointReplaced, copy_saved_checkpoint
@@ -202,3 +205,21 @@ def test_a_run_that_fails_beside_a_new_checkpoint_resumes_from_a_stored_one(monk
             patch.setattr(WarningLog, "observe", lambda log, *_: fail(log._strategy))
         assert "the cluster is gone" in start(make_spec(), open_pool=open_pool, name="a").reason
     assert_is_done(resume(Path("runs/a"), open_pool=open_pool))
+
+
+@pytest.mark.soak
+def test_a_trial_whose_worker_is_killed_during_a_transfer_repeats_one_step(tmp_path, monkeypatch):
+    receive = _Channel.receive_files
+    transfers = count(1)
+
+    def receive_and_kill(channel, folder):
+        receive(channel, folder)
+        if next(transfers) == 4:
+            worker = channel._connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED)
+            assert worker > 0
+            os.kill(worker, signal.SIGKILL)
+            receive(channel, folder)  # as if more files were due
+
+    monkeypatch.setattr(_Channel, "receive_files", receive_and_kill)
+    assert_is_done(start(make_spec(), open_pool=open_pool_with(str(tmp_path / "elsewhere")), name="a"))
+    assert sorted(note["step"] for note in read_notes(Path())) == [1, 2, 3, 4, 4, 5, 6, 7, 8, 9]
