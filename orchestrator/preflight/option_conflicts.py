@@ -46,13 +46,24 @@ def validate_spec(spec: Spec) -> Iterator[Violation]:
         if getattr(spec, key) is not None and spec.task and verbs.isdisjoint(supported):
             yield reject((key,), f"applies only to {', '.join(supported)}. Remove {key}.", (spec.verb,))
     yield from get_verb(spec).validate(spec)
-    if spec.tracking.trial_runs != "auto" and not spec.searches_objective:
-        yield reject(("tracking", "trial_runs"), "applies only to search.objective and search.command. Remove it.")
+    yield from _validate_trial_runs(spec)
     yield from validate_registered_name(spec)
     yield from validate_previous(spec)
     yield from validate_serve(spec)
     if spec.is_task_based:  # their own rules reject a chain
         yield from _validate_stages(spec)
+
+
+def _validate_trial_runs(spec: Spec) -> Iterator[Violation]:
+    choice = spec.tracking.trial_runs
+    if choice == "auto" or spec.searches_objective:
+        return
+    if choice != "all":
+        why = f"is {choice}, which applies only to search.objective and search.command. Remove it."
+        yield reject(("tracking", "trial_runs"), why)
+    elif spec.search is None or spec.search.autohas:
+        why = "is all, which applies only to a search with another method than autohas. Remove it."
+        yield reject(("tracking", "trial_runs"), why)
 
 
 def _validate_stages(spec: Spec) -> Iterator[Violation]:

@@ -92,6 +92,7 @@ from ripieno.orchestrator.user_code.callback_api import Callback
 from ripieno.orchestrator.user_code.kept_code import keep_new_code, keep_resumed_code, use_run_code
 from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.registry import Verb, get_verb
+from ripieno.orchestrator.verbs.search.results.task_trial_runs import record_validations
 from ripieno.orchestrator.verbs.search.strategy.advised_search import keep_missed_calls
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.command_hang_detection import HangDetector
@@ -293,6 +294,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             if tracker:
                 tracker.follow(run.verb.children(run.spec, core.strategy))
             watching = [*hooks.observers, *recording, callbacks, preloader, WarningLog(run.verb, core.strategy)]
+            watching[:0] = record_validations(run.spec, core.strategy, output.add_record)
             watching.append(CheckpointFiles(run, core.strategy, writer, callbacks.report_checkpoint))
             if run.spec.runs_command:
                 watching.append(CommandCodeWatch(run.files, run.started.folder))

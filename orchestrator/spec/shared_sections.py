@@ -336,9 +336,9 @@ class Tracking(Section):
     )
     trial_runs: Literal["auto", "all", "best", "none"] = Field(
         default="auto",
-        description="trials of a search over a function or command that get a nested MLflow run. `auto` is `best` for "
+        description="trials of a search that get a nested MLflow run. `auto` is `best` for a Task or "
         "a command and `all` for a function, but without tracking.uri, a backlog of more than 100 trials at the end "
-        "is left to `ripieno track sync`",
+        "is left to `ripieno track sync`. A Task takes only `auto` and `all`",
     )
 
 

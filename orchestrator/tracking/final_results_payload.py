@@ -40,6 +40,9 @@ CHILD = "ripieno.child"
 STATUS = "ripieno.status"
 """The tag with a trial's status in the search's table."""
 
+RANK = "ripieno.rank"
+"""The tag with the final rank of a Task's kept trial. A run that has ended without it has yet to get its model."""
+
 
 class ParentRun(msgspec.Struct, frozen=True):
     """An MLflow run from whose model this run's model derives. `child` selects one of its nested runs by key."""

@@ -233,7 +233,7 @@ class Writer:
         self._try("what the task logged", lambda: _send_user_records(records, inf))
         if self._backlog:
             self._try("the trials", self._finish_backlog)
-        if (search := get_section(started.spec, "search")).get("objective") or search.get("command"):
+        if _has_live_trials(started):
             self._try("the unfinished trials", self._backlog.end_running)
         if final.params:  # those that the task has logged take precedence
             self._try("the learning rate", lambda: run.add_params(final.params))
@@ -461,6 +461,12 @@ def serve(_: str = "") -> None:
         with contextlib.suppress(OSError):  # the engine has gone
             connection.sendall(encode_frame(report))
         writer.close()
+
+
+def _has_live_trials(started: Started) -> bool:
+    search = get_section(started.spec, "search")
+    logs_all = get_section(started.spec, "tracking").get("trial_runs") == "all"
+    return bool(search.get("objective") or search.get("command") or (search and logs_all))
 
 
 def _choose_import_delay_s(started: Started) -> float:

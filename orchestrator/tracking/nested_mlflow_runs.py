@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.tracking.dataset_record import DatasetRecord
 from ripieno.orchestrator.tracking.failure_tags import LOG_TAIL, read_trial_tail
-from ripieno.orchestrator.tracking.final_results_payload import CHILD, STATUS, ChildRun, ModelFiles
+from ripieno.orchestrator.tracking.final_results_payload import CHILD, RANK, STATUS, ChildRun, ModelFiles
 from ripieno.orchestrator.tracking.lazy_mlflow_import import import_for_models
 from ripieno.orchestrator.tracking.lineage import log_datasets
 from ripieno.orchestrator.tracking.metrics_from_events import Point
@@ -47,6 +47,7 @@ class _KnownRun:
     params: Collection[str] = ()
     is_running: bool = True
     may_have_points: bool = False
+    has_rank: bool = False
     stored: dict[str, set[tuple[int, int]]] = field(default_factory=dict)
 
 
@@ -120,7 +121,7 @@ class TrialRuns:
         known = found or self._create(child, zero_ms)
         run = MlflowRun(self._run.client, known.run_id)
         remark = ""
-        if known.ended_ms != ended_ms:
+        if known.ended_ms != ended_ms or (RANK in child.tags and not known.has_rank):
             tail = read_trial_tail(self._folder, child.name) if child.outcome == "failed" else ""
             child = replace(child, params=params, tags={**child.tags, LOG_TAIL: tail})
             curves = self._curves.read(child.key)
@@ -134,6 +135,7 @@ class TrialRuns:
             started_ms = before.info.start_time if before else 0
             run.end(child.outcome, max(started_ms, ended_ms), {**tags, ENDED: str(ended_ms)})
             known.is_running = False
+            known.has_rank |= RANK in tags
             known.stored.clear()
         elif added := [Param(name, text) for name, text in params.items() if name not in known.params]:
             run.log((), params=added)
@@ -147,7 +149,10 @@ class TrialRuns:
             points = _make_points(child, _to_unix_ms(zero_ms, child.ended_s))
             last = max((point.step for point in points), default=0)
             run = MlflowRun(self._run.client, known.run_id)
-            log_datasets(run, datasets, [point for point in points if point.step == last])
+            curves = self._curves.read(child.key)
+            while curves.read_batch():  # an earlier writer has sent them
+                curves.mark_sent()
+            log_datasets(run, datasets, [curves.match_point(point) for point in points if point.step == last])
 
     def has_logged(self, child: ChildRun, zero_ms: int) -> bool:
         known = self._find(child.key)
@@ -201,6 +206,7 @@ class TrialRuns:
                 set(found.data.params),
                 found.info.status == "RUNNING",
                 bool(found.data.metrics),
+                RANK in found.data.tags,
             )
 
     def _create(self, child: ChildRun, zero_ms: int, tags: Mapping[str, str] = {}) -> _KnownRun:

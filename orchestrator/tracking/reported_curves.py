@@ -60,6 +60,11 @@ class TrialCurves:
                 missing.append(Point(result.key, result.value, result.timestamp_ms, max(result.step, last.step + 1)))
         return missing
 
+    def match_point(self, result: Point) -> Point:
+        """Give a result the time at which it was reported, so that MLflow does not take it for a second point."""
+        last = self._furthest.get(result.key, result)
+        return last if (last.step, last.value) == (result.step, result.value) else result
+
     def _add(self, record: Mapping[str, Any]) -> None:
         if record["attempt"] != self._attempt:
             self._attempt = record["attempt"]

@@ -8,12 +8,16 @@ from pathlib import Path
 import pytest
 from mlflow import MlflowClient
 
+from ripieno.orchestrator.models.stored_trials import read_stored_trials
 from ripieno.orchestrator.preflight.validate_spec import check_statically
 from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
 from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.storage.run_folder import RunFolder
 from tests.integration.test_objective_processes import open_pool
 from tests.integration.test_search_api import addresses  # noqa: F401
+from tests.support.digits_runs import StopAfter, make_virtual_opener
 from tests.support.tracked_runs import sqlite_uri, until
+from tests.unit.engine.test_search_run import search_spec
 
 pytestmark = pytest.mark.usefixtures("forked_writers")
 
@@ -169,3 +173,41 @@ def test_a_tune_trial_has_its_curves_and_one_copy_of_its_checkpoint(client, tmp_
     assert read_trial(client) == ("FINISHED", make_curves(3))
     stored = {file.parent.name: (file.stat().st_ino, file.read_text()) for file in Path("tune").rglob("weights")}
     assert {*stored.values()} == {(stored["checkpoint_000002"][0], "3")}
+
+
+def list_trial_runs(client, condition=""):
+    experiments = [experiment.experiment_id for experiment in client.search_experiments()]
+    runs = client.search_runs(experiments, f"attributes.run_name LIKE 'trial %' {condition}")
+    return sorted(runs, key=lambda run: run.info.run_name)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("method", ["asha", "pbt"])
+def test_each_trial_of_a_task_has_one_run_with_live_curves(client, tmp_path, monkeypatch, method):
+    class StopWhenShown(StopAfter):
+        def observe(self, batch, actions):
+            if any(done.work.kind == "trial" for done in actions.completed):
+                super().observe(batch, actions)
+            if self():
+                until(lambda: list_trial_runs(client, "AND metrics.validation_loss > 0 AND status = 'RUNNING'"), 100)
+
+    monkeypatch.setattr("ripieno.orchestrator.tracking.mlflow_tracker.HAND_OVER_S", 0)
+    options = {"trials": 4, "workers": 2, "keep": 1, "epochs": 2, "validate_every": 0.1}
+    given = search_spec(tmp_path / "runs", method, **options).model_dump(mode="json", exclude_unset=True)
+    spec = check_statically({**given, "tracking": {"trial_runs": "all", "uri": client.tracking_uri}})
+    stop = StopWhenShown(2)
+    folder = start(spec, open_pool=make_virtual_opener(), observers=[stop], stop=stop).folder
+    assert {run.info.status for run in list_trial_runs(client)} == {"KILLED"}
+    assert resume(folder, open_pool=make_virtual_opener()).outcome == "done"
+    assert sync_tracking(folder).complete
+    rows = read_stored_trials(RunFolder(folder)).table.to_pylist()
+    for row, run in zip(rows, list_trial_runs(client), strict=True):
+        history = client.get_metric_history(run.info.run_id, f"validation_{spec.search.metric}")
+        values = [point["value"] for point in row["points"]]
+        if row["rank"] and values[-1] != row["value"]:
+            values.append(row["value"])
+        assert sorted((point.step, point.value) for point in history) == [*enumerate(values, start=1)]
+        assert {"validation_loss", "validation_accuracy", "epochs"} <= run.data.metrics.keys()
+        assert (run.info.status, run.data.tags["ripieno.status"]) == ("FINISHED", row["status"])
+        assert float(run.data.params["optimizer.lr"]) == row["config.optimizer.lr"]
+        assert len(client.get_run(run.info.run_id).outputs.model_outputs) == bool(row["rank"])

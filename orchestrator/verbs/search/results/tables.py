@@ -26,9 +26,10 @@ from ripieno.orchestrator.searching.hyperparameter_importance import Importance,
 from ripieno.orchestrator.searching.search_space import Space
 from ripieno.orchestrator.searching.searcher_interface import TrialRecord
 from ripieno.orchestrator.searching.trial_score import WORST
-from ripieno.orchestrator.spec import Federate, Search
+from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.tracking import ChildRun, ModelFiles
 from ripieno.orchestrator.tracking.failure_tags import CAUSE, LISTED_TRIALS, tag_failed_trials
+from ripieno.orchestrator.tracking.final_results_payload import RANK, STATUS
 from ripieno.orchestrator.verbs.federate.results.method_names import METHOD_TAG
 from ripieno.orchestrator.verbs.search.federated.table_notes import find_federation
 from ripieno.orchestrator.verbs.search.results.charts import TrialCharts, chart_importance
@@ -83,9 +84,8 @@ def write_search(
     if not finished.spec.federate:
         others = [row for row in others if row.status == Status.FAILED.value][:LISTED_TRIALS]
     children = [*kept.children, *(_build_child_run(row, objectives) for row in others)]
-    if base := finished.spec.federate:
-        described = [*(trial.row for trial in best), *others]
-        children = [_tag_method(child, base, row) for child, row in zip(children, described, strict=True)]
+    described = [*(trial.row for trial in best), *others]
+    children = [_add_tags(child, finished.spec, row) for child, row in zip(children, described, strict=True)]
     return replace(
         kept,
         children=children,
@@ -93,9 +93,22 @@ def write_search(
     )
 
 
-def _tag_method(child: ChildRun, base: Federate, row: TrialRow) -> ChildRun:
-    federate = find_federation(base, row.config)
-    return structs.replace(child, tags={**child.tags, METHOD_TAG: federate.aggregation.method}) if federate else child
+def build_ended_run(spec: Spec, row: TrialRow, unit: str) -> ChildRun:
+    """Return the nested run of a trial whose status and rank may still change."""
+    assert spec.search is not None
+    child = _build_child_run(row, SearchObjectives(spec.search.metric, spec.search.direction, unit=unit))
+    params = {name: child.params[name] for name in row.config}
+    return _add_tags(structs.replace(child, params=params), spec, replace(row, rank=None))
+
+
+def _add_tags(child: ChildRun, spec: Spec, row: TrialRow) -> ChildRun:
+    tags = dict(child.tags)
+    if spec.federate and (federate := find_federation(spec.federate, row.config)):
+        tags[METHOD_TAG] = federate.aggregation.method
+    if spec.tracking.trial_runs == "all":
+        tags[STATUS] = str(Status.STOPPED if row.status == Status.WAITING else row.status)
+        tags |= {RANK: str(row.rank)} if row.rank else {}
+    return structs.replace(child, tags=tags)
 
 
 def write_trial_files(rows: Sequence[TrialRow], objectives: SearchObjectives, chosen: int, folder: Path) -> None:
