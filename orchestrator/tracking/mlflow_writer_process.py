@@ -296,7 +296,9 @@ class Writer:
         self._backlog.discard_logged()
         if self._backlog_limit is None or len(self._backlog) <= self._backlog_limit:
             return self._backlog.send()
-        self._missing["they ended faster than MLflow records them"] = [f"{len(self._backlog):,} trials"]
+        self._backlog.send_begun()
+        if self._backlog:
+            self._missing["they ended faster than MLflow records them"] = [f"{len(self._backlog):,} trials"]
         return ""
 
     def _send_backlog(self) -> None:

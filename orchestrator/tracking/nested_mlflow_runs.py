@@ -48,6 +48,7 @@ class _KnownRun:
     is_running: bool = True
     may_have_points: bool = False
     has_rank: bool = False
+    was_killed: bool = False
     stored: dict[str, set[tuple[int, int]]] = field(default_factory=dict)
 
 
@@ -87,9 +88,9 @@ class TrialRuns:
         lacks_params = known is None or any(name not in known.params for name in _sanitize_params(child))
         return lacks_params and self._curves.read(child.key).has_points
 
-    def is_running(self, key: str) -> bool:
+    def is_unfinished(self, key: str) -> bool:
         known = self._find(key)
-        return known is not None and known.is_running
+        return known is not None and (known.is_running or known.was_killed)
 
     def list_running(self) -> list[str]:
         """Return the keys of the runs that are marked as running, also by an earlier writer."""
@@ -207,6 +208,7 @@ class TrialRuns:
                 found.info.status == "RUNNING",
                 bool(found.data.metrics),
                 RANK in found.data.tags,
+                found.info.status == "KILLED",
             )
 
     def _create(self, child: ChildRun, zero_ms: int, tags: Mapping[str, str] = {}) -> _KnownRun:

@@ -76,12 +76,15 @@ class TrialBacklog:
         self._update(self._running[key])
         return True
 
+    def send_begun(self) -> None:
+        """Log the ended trials that MLflow shows as running or killed. They must not wait for a later sync."""
+        for child in list(self._waiting.values()):
+            if self._records.trials.is_unfinished(child.key):
+                self._records.send_or_reject(child.key, partial(self.send_ahead, [child]))
+
     def end_running(self) -> None:
         """Complete the curves of the trials that the search has left unfinished, and mark their runs as killed."""
         trials = self._records.trials
-        for child in list(self._waiting.values()):  # these have ended, and must not wait for a later sync
-            if trials.is_running(child.key):
-                self._records.send_or_reject(child.key, partial(self.send_ahead, [child]))
         for child in self._running.values():
             self._update(child)
         for key in trials.list_running():

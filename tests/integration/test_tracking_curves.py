@@ -13,6 +13,10 @@ from ripieno.orchestrator.preflight.validate_spec import check_statically
 from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
 from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.tracking import ChildRun
+from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
+from ripieno.orchestrator.tracking.trial_backlog import TrialBacklog
+from ripieno.orchestrator.tracking.user_log_upload import UserRecords
 from tests.integration.test_objective_processes import open_pool
 from tests.integration.test_search_api import addresses  # noqa: F401
 from tests.support.digits_runs import StopAfter, make_virtual_opener
@@ -211,3 +215,14 @@ def test_each_trial_of_a_task_has_one_run_with_live_curves(client, tmp_path, mon
         assert (run.info.status, run.data.tags["ripieno.status"]) == ("FINISHED", row["status"])
         assert float(run.data.params["optimizer.lr"]) == row["config.optimizer.lr"]
         assert len(client.get_run(run.info.run_id).outputs.model_outputs) == bool(row["rank"])
+
+
+@pytest.mark.soak
+def test_a_backlog_leaves_no_ended_trial_marked_as_killed(client, tmp_path):
+    run = MlflowRun(client, client.create_run("0").info.run_id)
+    tags = {"mlflow.parentRunId": run.run_id, "ripieno.child": "trial-0"}
+    client.set_terminated(client.create_run("0", tags=tags, run_name="trial 0").info.run_id, "KILLED")
+    backlog = TrialBacklog(UserRecords(run, tmp_path), [], 0)
+    backlog.add(ChildRun(f"trial-{n}", f"trial {n}", {}, [("loss", 2.0, 1)]) for n in (0, 1))
+    backlog.send_begun()
+    assert (len(backlog), read_trial(client)) == (1, ("FINISHED", {"loss": [(1, 2.0)]}))
