@@ -11,6 +11,8 @@ from ray.tune.search.variant_generator import assign_value, generate_variants, p
 
 from ripieno.orchestrator.text_formatting import did_you_mean
 from ripieno.orchestrator.tune_adapter.param_space import ParamSpace, Values
+from ripieno.orchestrator.tune_adapter.tune_trial import TuneTrial
+from ripieno.private_names import get_private
 
 
 def find_refusal(scheduler: Any, space: ParamSpace, given: Mapping[str, Any]) -> str:
@@ -28,6 +30,18 @@ def find_refusal(scheduler: Any, space: ParamSpace, given: Mapping[str, Any]) ->
         _, domain = ranges[name]
         if not _contains(domain, value):
             return f"{name} is {value!r}, but param_space has {domain.domain_str}. Choose a value in that range"
+    return ""
+
+
+def find_stop_refusal(scheduler: Any, trial: TuneTrial) -> str:
+    """Return the reason why a trial cannot be stopped, or else ""."""
+    if trial.is_finished():
+        return f"trial {trial.number} has already ended. Name a running or paused trial"
+    if isinstance(scheduler, PopulationBasedTraining) and get_private(scheduler, "_synch"):
+        return (
+            f"{type(scheduler).__name__} with synch=True could wait for a stopped trial forever. Finish the search, or "
+            "change its time budget"
+        )
     return ""
 
 

@@ -16,7 +16,7 @@ from ray.tune.result import SHOULD_CHECKPOINT
 from ray.tune.schedulers import PopulationBasedTraining, PopulationBasedTrainingReplay, TrialScheduler
 from ray.tune.utils import unflattened_lookup
 
-from ripieno.orchestrator.core.objective_function_trial_requests import TrialDetails
+from ripieno.orchestrator.core.objective_function_trial_requests import NO_TRIAL, TrialDetails
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.search_objectives.objective_pickling import load_text
 from ripieno.orchestrator.search_objectives.python_values import to_json_value
@@ -30,7 +30,7 @@ from ripieno.orchestrator.storage.tune_records import (
     pack_trial,
     require_format,
 )
-from ripieno.orchestrator.tune_adapter.added_trials import find_refusal
+from ripieno.orchestrator.tune_adapter.added_trials import find_refusal, find_stop_refusal
 from ripieno.orchestrator.tune_adapter.advisor_state import Attempt, RunState, SavedState, dump_state, load_state
 from ripieno.orchestrator.tune_adapter.messages import (
     CONTINUE,
@@ -248,6 +248,9 @@ class TuneAdvisor:
     def _steer(self, request: Request) -> Advice:
         """Check an order. The next request applies its limit, so the demand must not end the search before."""
         lifecycle = self.lifecycle
+        if request.trial != NO_TRIAL:
+            refusal = find_stop_refusal(lifecycle.user.scheduler, self._state.numbered[request.trial])
+            return Advice(demand=self._count_demand(), refusal=refusal)
         refusal = find_refusal(lifecycle.user.scheduler, lifecycle.space, request.config)
         if not refusal:
             lifecycle.reopen(request.left or 0)

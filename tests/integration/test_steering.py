@@ -259,3 +259,42 @@ def test_a_tune_checkpoint_is_freed_if_its_own_result_ends_its_use(owner, tmp_pa
     options = {"stop": {"score": 1}, "num_samples": keep + 5, "max_concurrent_trials": 1}
     analysis = tune.run(train, metric="score", mode="max", storage_path=str(tmp_path), name="sweep", **options)
     assert all(Path(trial.checkpoint.path, "weights").exists() for trial in analysis.trials)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("kind", ["hyperband", "pbt"])
+def test_a_synchronous_scheduler_never_waits_for_a_stopped_trial(owner, tmp_path, kind):
+    from ray.tune.schedulers import HyperBandScheduler, PopulationBasedTraining
+
+    from ripieno import tune
+
+    class Counter(tune.Trainable):
+        def step(self):
+            if ripieno.get_trial().number == 3 and not (tmp_path / "stuck").exists():
+                (tmp_path / "stuck").touch()
+                while not (tmp_path / "ordered").exists():
+                    time.sleep(0.05)
+            return {"score": self.config["x"]}
+
+        def save_checkpoint(self, folder):
+            return {"x": 0}
+
+        def load_checkpoint(self, saved):
+            pass
+
+    def observe(batch, actions, observe=owner.observe):
+        observe(batch, actions)
+        if batch.orders:
+            Path("ordered").touch()
+
+    owner.observe = observe
+    owner.state = tmp_path / "sweep"
+    owner.orders = [{"stop_trial": 3}]
+    space = {"x": tune.uniform(0, 1)}
+    scheduler = PopulationBasedTraining("training_iteration", None, None, 3, hyperparam_mutations=space, synch=True)
+    options = {"scheduler": scheduler if kind == "pbt" else HyperBandScheduler(max_t=9), "config": space}
+    options |= {"stop": {"training_iteration": 9}, "num_samples": 4 if kind == "pbt" else 8}
+    analysis = tune.run(Counter, metric="score", mode="max", storage_path=str(tmp_path), name="sweep", **options)
+    lengths = {trial.number: trial.last_result.get("training_iteration", 0) for trial in analysis.trials}
+    assert max(lengths.values()) == 9
+    assert (lengths[3] == 9) == (kind == "pbt")  # which refuses the order

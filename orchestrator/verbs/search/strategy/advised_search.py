@@ -305,7 +305,12 @@ class AdvisedTrials(ObjectiveTrials):
         return sampled
 
     def _can_stop_trial(self, number: int) -> bool:
-        return super()._can_stop_trial(number) and all(end.trial != number for end in self._advised.ending)
+        if not super()._can_stop_trial(number) or any(end.trial == number for end in self._advised.ending):
+            return False
+        has_scheduler = not self._is_optuna and active_choices.get() is not None
+        if has_scheduler and (refusal := self._consult(Request("steer", number)).refusal):
+            raise OrderRefused(refusal)
+        return True
 
     def _settle_end(self, end: PendingEnd) -> bool:
         """Tell the advisor of a trial's end, and then judge the trial. Return False if the answer is pending."""
