@@ -92,8 +92,8 @@ from ripieno.orchestrator.user_code.callback_api import Callback
 from ripieno.orchestrator.user_code.kept_code import keep_new_code, keep_resumed_code, use_run_code
 from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.registry import Verb, get_verb
-from ripieno.orchestrator.verbs.search.results.task_trial_runs import record_validations
 from ripieno.orchestrator.verbs.search.strategy.advised_search import keep_missed_calls
+from ripieno.orchestrator.verbs.search.task_trial_runs import record_validations
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.command_hang_detection import HangDetector
 from ripieno.orchestrator.worker_pools.export_storage import ExportStorage

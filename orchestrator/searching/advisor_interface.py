@@ -20,7 +20,7 @@ class Request(NamedTuple):
     Attributes:
         kind: "ask" for a trial to run, "start" for each attempt at it, "tell" while it runs, and "end" when its
             process has returned, failed or been stopped. An attempt that loses its worker has no "end". "steer"
-            is an order that changes `left`.
+            is an order that changes `left` or, for Tune, stops `trial`.
         trial: The trial's number; with "ask", the number that a new one would get.
         messages: What the trial's process has sent since the last call.
         checkpoint: The reference of the last checkpoint that it has reported.

@@ -44,7 +44,6 @@ from ripieno.orchestrator.verbs.search.failed_leaders import (
 from ripieno.orchestrator.verbs.search.federated.spec_validation import has_proxy_rule, list_federated_notices
 from ripieno.orchestrator.verbs.search.federated.table_notes import list_trial_warnings
 from ripieno.orchestrator.verbs.search.preflight_checks import check_search, get_trial_defaults, plan_dry_run
-from ripieno.orchestrator.verbs.search.results.task_trial_runs import watch_task_trials
 from ripieno.orchestrator.verbs.search.spec_validation import uses_supernet, validate_search
 from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
 from ripieno.orchestrator.verbs.search.strategy.search_limits import BUDGET_USED, warn_of_failed_majority
@@ -54,6 +53,7 @@ from ripieno.orchestrator.verbs.search.supernet_search_definition import (
     check_supernet_budget,
     describe_supernet_cost,
 )
+from ripieno.orchestrator.verbs.search.task_trial_runs import watch_task_trials
 from ripieno.orchestrator.verbs.search.trial_settings_and_results import (
     Method,
     build_trial_rows,
