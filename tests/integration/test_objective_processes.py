@@ -140,7 +140,7 @@ def test_a_preempted_function_continues_from_its_checkpoint(search, tmp_path):
 
 @pytest.mark.parametrize("shared", [{}, {"trial_resources": {"cpu": 0.5}}])
 def test_pbt_copies_the_checkpoints_of_a_function(search, shared):
-    section = {"objective": "tests.support.search_objectives:descending", "space": {"x": {"float": [0.01, 1]}}}
+    section = {"objective": "tests.support.search_objectives:descending_in_order", "space": {"x": {"float": [0.01, 1]}}}
     outcome, rows = search({**section, "method": {"pbt": {"interval": 2}}, "trials": 4, "epochs": 9, **shared})
     folders = [outcome.folder / f"trials/{row['trial']}/last_checkpoint" for row in rows]
     schedules = [json.loads((folder / "state/rates").read_text()) for folder in folders]

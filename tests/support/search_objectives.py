@@ -100,6 +100,19 @@ def descending(config):
             ripieno.report({"loss": descend(rates)}, checkpoint=folder)
 
 
+def descending_in_order(config):
+    """`descending` for four members of `pbt`. Trial 1 is judged when the others have scores, and before they end."""
+    number = ripieno.get_trial().number
+    if checkpoint := ripieno.get_checkpoint():
+        Path(f"continued-{number}").touch()
+        awaited = [1] if len(json.loads((checkpoint / "state/rates").read_text())) > 2 else []
+    else:
+        awaited = [0, 2, 3] if number == 1 else []
+    while not all(Path(f"continued-{other}").exists() for other in awaited):
+        time.sleep(0.01)
+    descending(config)
+
+
 def descend(rates):
     return math.prod(1 - rate / 2 for rate in rates)
 
