@@ -485,7 +485,8 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "search_throughput": Table(
         "search_throughput", "search_throughput_random search_throughput_asha", {"Method": "method"},
-        where=lambda row: row["trials"] == 10_000, pivot=(lambda row: f"`prefetch: {row['slots']}`", "trials/s"),
+        where=lambda row: (row["system"], row["trials"]) == ("Ripieno", 10_000),
+        pivot=(lambda row: f"`prefetch: {row['slots']}`", "trials/s"),
     ),
     "function_throughput": Table(
         "search_throughput --part function", "search_throughput_function",
