@@ -9,6 +9,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Failure,
     Joined,
     Left,
+    Order,
     Ref,
     Result,
 )
@@ -43,6 +44,7 @@ event_batches: st.SearchStrategy[EventBatch] = st.builds(
     _floats,
     st.lists(_events, max_size=3).map(tuple),
     choices=st.dictionaries(text, st.lists(json_values, max_size=2), max_size=2),
+    orders=st.lists(st.builds(Order, id=text, value=json_values), max_size=2).map(tuple),
 )
 records: st.SearchStrategy[Record] = (
     event_batches
