@@ -9,6 +9,7 @@ import typer
 from ripieno.orchestrator.cli.remote_commands import forward_if_remote
 from ripieno.orchestrator.cli.shared_options import RUNS, RunName, State
 from ripieno.orchestrator.errors import OrderRefused
+from ripieno.orchestrator.storage.uris import redact_credentials
 
 Finish = Annotated[bool, typer.Option("--finish", help="Stop all trials, and deliver the best so far.")]
 NoConfirm = Annotated[bool, typer.Option("--no-confirm", help="With --finish, also skip search.confirm.")]
@@ -60,6 +61,10 @@ def _parse_config(text: str) -> Any:
     from ripieno.trainers.yaml_reader import UnreadableYaml, parse_yaml
 
     try:
-        return parse_yaml(text).data or text
+        config = parse_yaml(text).data
     except UnreadableYaml:
-        return text  # `build_order` shows the right form
+        config = None
+    if not isinstance(config, dict):
+        shown = redact_credentials(text)
+        raise OrderRefused(f"--add is {shown!r:.80}, but must be values by parameter name, such as '{{lr: 0.1}}'.")
+    return config
