@@ -94,35 +94,35 @@ def await_trials(*numbers):
 def test_a_search_of_1000_trials_is_steered_merged_killed_and_finished_at_100(client):
     from safetensors.numpy import load_file
 
-    submit("sweep", search={**SEARCH, "space": {"x": {"float": [0, 4]}}}, tracking={"trial_runs": "all"})
+    submit("guided", search={**SEARCH, "space": {"x": {"float": [0, 4]}}}, tracking={"trial_runs": "all"})
     await_trials(3, 40)
     client.admit("ben").write(Path("ben.json"))
     with pytest.raises(OrderRefused, match="permission denied"):
-        ripieno.steer("sweep", finish=True, access="ben.json")
-    ripieno.steer("sweep", stop_trial=3, access="runs/controller/access.json")
+        ripieno.steer("guided", finish=True, access="ben.json")
+    ripieno.steer("guided", stop_trial=3, access="runs/controller/access.json")
     await_trials(41)
 
-    so_far = ripieno.SearchResult.load("sweep", so_far=True).trials.to_pylist()
+    so_far = ripieno.SearchResult.load("guided", so_far=True).trials.to_pylist()
     best_three = sorted((row["config.x"] for row in so_far if row["status"] == "done"), key=lambda x: abs(x - 2))[:3]
-    merge = {"workers": 1, "sources": ["search:sweep/top:3"], "so_far": True, "method": "uniform"}
+    merge = {"workers": 1, "sources": ["search:guided/top:3"], "so_far": True, "method": "uniform"}
     submit("early", task="steered_task:Line", merge=merge, tracking={"enabled": False})
     assert client.wait("early").status == "done", client.read_end("early", 4000)
     assert load_file("runs/early/model.safetensors")["weight"].item() == pytest.approx(sum(best_three) / 3)
 
-    assert "trial 42" in call("steer", "sweep", "--add", "{x: 2.0}")
-    os.kill(read_status(Path("runs/sweep")).engine.pid, signal.SIGKILL)
+    assert "trial 42" in call("steer", "guided", "--add", "{x: 2.0}")
+    os.kill(read_status(Path("runs/guided")).engine.pid, signal.SIGKILL)
     Path("go-40").touch()
     Path("go-41").touch()
     await_trials(100, 101)
-    call("steer", "sweep", "--finish")
-    assert client.wait("sweep").status == "done", client.read_end("sweep", 4000)
+    call("steer", "guided", "--finish")
+    assert client.wait("guided").status == "done", client.read_end("guided", 4000)
 
-    result = ripieno.SearchResult.load("sweep")
+    result = ripieno.SearchResult.load("guided")
     rows = result.trials.to_pylist()
     assert [row["status"] for row in rows] == ["stopped" if n in (3, 100, 101) else "done" for n in range(102)]
     assert [row["trial"] for row in rows if row["config.x"] == 2] == [42]
     assert (result.best_config, result.best_value) == ({"x": 2.0}, 0.0)
-    assert ripieno.replay("sweep").same
+    assert ripieno.replay("guided").same
 
     mlflow = MlflowClient(result.outcome.tracking_uri)
     parent = mlflow.get_run(result.outcome.mlflow_run_id)
