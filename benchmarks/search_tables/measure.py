@@ -36,7 +36,8 @@ REQUIREMENTS = (
     TABLES,
 )
 ROOT = Path(__file__).parents[2]
-SEEDS, FLIGHT_SEEDS = 30, 1  # per task
+SEEDS = 30  # per task
+FLIGHT_SEEDS = 1
 EVERY = 3  # --quick uses one seed and every third task
 ON_REQUEST = ("flight", "flight: gp")  # `--part` must name these
 
@@ -84,10 +85,14 @@ def measure(*, quick: bool, part: str = "", traces: Path = Path()) -> Report:
 def _run_searches(folder: Path, selected: Sequence[str], quick: bool) -> Sequence[dict[str, Any]]:
     if all(name.partition(":")[0] in FLIGHTS for name in selected):  # these need only Ripieno's own libraries
         home = ensure_packages("search-tables-data", TABLES)
-        python, path, seeds = Path(sys.executable), f"{ROOT}{os.pathsep}{home}", FLIGHT_SEEDS
+        python = Path(sys.executable)
+        path = f"{ROOT}{os.pathsep}{home}"
+        seeds = FLIGHT_SEEDS
     else:
         home = ensure_environment("search-tables", *REQUIREMENTS).parent
-        python, path, seeds = home / "bin" / "python", f"{ROOT}", SEEDS
+        python = home / "bin" / "python"
+        path = f"{ROOT}"
+        seeds = SEEDS
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": path}
     file = home / f"found-{hash_sources(MEASURED)}.jsonl"
     sampling = ("1", str(EVERY)) if quick else (str(seeds), "1")

@@ -1,6 +1,6 @@
 """The file in which an engine publishes a search's trials, so that a reader needs no replay.
 
-It is a sequence of checksummed `TrialUpdate` records. The journal remains the truth: each engine writes the file anew.
+It is a sequence of checksummed `TrialUpdate` records. Each engine rebuilds the file from the journal.
 """
 
 from __future__ import annotations

@@ -268,7 +268,9 @@ class TrialOutcomes(SteeredSearch):
 
     def _discard(self, number: int, status: Status, cause: str) -> None:
         state, trial = self._state, self._state.trials[number]
-        trial.status, trial.score, trial.cause = status, WORST, cause
+        trial.status = status
+        trial.score = WORST
+        trial.cause = cause
         if state.best == number:  # it ran again, for more steps
             state.best = min(
                 (other for other in state.trials if state.trials[other].score > WORST), key=self._rank, default=-1
