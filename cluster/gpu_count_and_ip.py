@@ -8,22 +8,24 @@ from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
 
+from ripieno.cluster.gpu_visibility import read_visible_gpus
+
 
 def count_local_gpus() -> int:
-    """Count the NVIDIA GPUs that this process may use, as limited by CUDA_VISIBLE_DEVICES.
+    """Count the installed GPUs that are visible to this process.
 
     As for Ray, a number in RAY_OVERRIDE_RESOURCES replaces that of the installed GPUs.
     """
     count = json.loads(os.environ.get("RAY_OVERRIDE_RESOURCES") or "{}").get("GPU")
     count = _count_installed_gpus() if count is None else int(count)
-    if (visible := os.environ.get("CUDA_VISIBLE_DEVICES")) is None:
+    if (visible := read_visible_gpus()) is None:
         return count
 
     def is_valid(entry: str) -> bool:
         return int(entry) < count if entry.isdecimal() else entry.startswith(("GPU-", "MIG-"))
 
     # CUDA ignores everything from the first invalid entry on.
-    return min(count, len(set(takewhile(is_valid, map(str.strip, visible.split(","))))))
+    return min(count, len(set(takewhile(is_valid, visible))))
 
 
 def _count_installed_gpus() -> int:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
@@ -10,6 +9,8 @@ from functools import cache
 from typing import Any, NamedTuple
 
 import psutil
+
+from ripieno.cluster.gpu_visibility import read_visible_gpus
 
 
 class GpuUsage(NamedTuple):
@@ -63,7 +64,7 @@ def _sample_gpus() -> Sequence[GpuUsage]:
     if (nvml := _load_nvml()) is None:
         return ()
     samples = []
-    for gpu in filter(None, os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")):
+    for gpu in read_visible_gpus() or ():
         with suppress(nvml.NVMLError):
             handle = (
                 nvml.nvmlDeviceGetHandleByIndex(int(gpu)) if gpu.isdecimal() else nvml.nvmlDeviceGetHandleByUUID(gpu)

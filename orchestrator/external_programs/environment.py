@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
+from ripieno.cluster.gpu_visibility import read_visible_gpus
 from ripieno.cluster.log_streaming.log_sender import OUTPUT_ENV, SOURCE_ENV
 from ripieno.cluster.peer_host_connections import PEER_HOSTS_ENV, find_interface
 from ripieno.cluster.runtime_environment import ENVIRONMENT_ENV, SCRIPT_VARIABLE, SUBMITTED_VARIABLE, build_search_path
@@ -162,7 +163,7 @@ def build_environments(settings: CommandSettings, start: Mapping[str, Any], addr
         # torchrun reads its options from these, also when a shell script starts it
         "PET_NNODES": settings.nodes,
         "PET_NODE_RANK": node,
-        "PET_NPROC_PER_NODE": ranks if settings.launches else "auto" if os.environ.get("CUDA_VISIBLE_DEVICES") else 1,
+        "PET_NPROC_PER_NODE": ranks if settings.launches else "auto" if read_visible_gpus() else 1,
         "PET_MASTER_ADDR": start["address"],
         "PET_MASTER_PORT": start["port"],
         **settings.variables,

@@ -13,6 +13,7 @@ from typing import TypeVar
 
 import structlog
 
+from ripieno.cluster.gpu_visibility import read_visible_gpus
 from ripieno.cluster.launchers.node_grant import GRANT_VARIABLE, decode_grant, get_grant_channel
 from ripieno.cluster.launchers.ray_reservations_and_actors import OWNER_VARIABLE
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE, NODE_ID_VARIABLE, set_variables
@@ -23,7 +24,7 @@ from ripieno.orchestrator.client.script_access import ScriptConnection
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking.params_and_tags import QUEUE_TAGS_ENV
-from ripieno.orchestrator.workers.borrowed_resources import VISIBLE_GPUS, Loan, active_loan
+from ripieno.orchestrator.workers.borrowed_resources import Loan, active_loan
 from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE, get_worker_resources
 from ripieno.protos import controller_pb2 as pb
 
@@ -84,7 +85,7 @@ class ControllerLink:
     @contextmanager
     def activate(self) -> Iterator[None]:
         """Make this process the entry's engine during the block, and then report the end."""
-        gpus = [*filter(None, os.environ.get(VISIBLE_GPUS, "").split(","))]
+        gpus = read_visible_gpus() or []
         loan = Loan(self._entry.borrowed, os.environ.get(NODE_ID_VARIABLE, ""), gpus)
         with ExitStack() as stack:
             stack.callback(get_grant_channel.cache_clear)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import io
-import os
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -21,6 +20,7 @@ from zipfile import ZIP_STORED, ZipFile
 import msgspec
 
 from ripieno.cluster.device_errors import classify_device_error
+from ripieno.cluster.gpu_visibility import make_gpu_variables, read_visible_gpus
 from ripieno.cluster.text_sanitizing import MAX_MESSAGE_CHARS, MAX_REASON_CHARS, sanitize_text
 from ripieno.cluster.zip_archives import extract_files, zip_files
 from ripieno.orchestrator.core.event_and_action_types import CHECKPOINT, Cause, Failure, Ref, Work
@@ -62,7 +62,6 @@ LONGEST_WAIT_S = 3600.0
 UNSYNCED_S = 30.0  # a younger trial does not wait for the disk, since a power loss costs it only this much work
 PAUSE_S = 0.5  # until an advisor that had no trial is asked again
 THREAD_VARIABLES = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS")
-VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 
 
 @dataclass(frozen=True, slots=True)
@@ -452,9 +451,9 @@ def _build_environment(params: Mapping[str, Any], ranks: int = 1) -> dict[str, s
     """Return the variables that confine a trial to its share of the worker's cores and GPUs."""
     if "cpu" not in params:
         return {}
-    visible = os.environ.get(VISIBLE_GPUS, "").split(",")
-    gpus = ",".join(visible[index] if any(visible) else str(index) for index in params["gpus"])
-    return {**dict.fromkeys(THREAD_VARIABLES, str(max(1, int(params["cpu"]) // ranks))), VISIBLE_GPUS: gpus}
+    visible = read_visible_gpus()
+    gpus = make_gpu_variables(visible[index] if visible else str(index) for index in params["gpus"])
+    return {**dict.fromkeys(THREAD_VARIABLES, str(max(1, int(params["cpu"]) // ranks))), **gpus}
 
 
 def _to_failure(cause: Cause, failed: Failed) -> Failure:

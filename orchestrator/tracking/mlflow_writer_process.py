@@ -24,6 +24,7 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
+from ripieno.cluster.gpu_visibility import NO_GPUS
 from ripieno.cluster.log_streaming import redact_own_output
 from ripieno.orchestrator.journal import record_serialization
 from ripieno.orchestrator.journal.records import Started
@@ -94,7 +95,7 @@ ENVIRONMENT = {
     "MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT": "true",
     "MLFLOW_HTTP_REQUEST_MAX_RETRIES": "1",
     "MLFLOW_HTTP_REQUEST_BACKOFF_FACTOR": "1",
-    "CUDA_VISIBLE_DEVICES": "",  # the model is exported on the CPU
+    **NO_GPUS,  # the model is exported on the CPU
 }
 LONGEST_PAUSE_S = 30.0
 REGISTRY_ATTEMPTS = 10  # of a registry other than the tracking server; about 5 s if it refuses connections

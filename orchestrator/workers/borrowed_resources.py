@@ -8,10 +8,9 @@ from dataclasses import replace
 from itertools import count
 from typing import NamedTuple
 
+from ripieno.cluster.gpu_visibility import make_gpu_variables
 from ripieno.cluster.launchers import Member, ResourceRequest
 from ripieno.cluster.launchers.node_labels import NODE_ID
-
-VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 
 
 class Loan(NamedTuple):
@@ -29,7 +28,7 @@ class Loan(NamedTuple):
             if number >= self.workers or member.hosts > 1:
                 yield member
                 continue
-            environment = {**member.environment, VISIBLE_GPUS: ",".join(self._select_gpus(member.needs.gpu, number))}
+            environment = {**member.environment, **make_gpu_variables(self._select_gpus(member.needs.gpu, number))}
             needs = ResourceRequest(0.0, labels={NODE_ID: self.node_id})
             yield replace(member, needs=needs, environment=environment, borrows=True)
 
