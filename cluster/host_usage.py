@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import psutil
 
 from ripieno.cluster.gpu_visibility import read_visible_gpus
+from ripieno.machine_size import measure_machine
 
 
 class GpuUsage(NamedTuple):
@@ -46,14 +47,14 @@ class HostSampler:
 
     def sample(self, reserved_gpus: float) -> HostUsage:
         cpu_percent = psutil.cpu_percent()
-        memory = psutil.virtual_memory()
+        machine = measure_machine()
         is_first = not self._has_sampled
         self._has_sampled = True
         return HostUsage(
             socket.gethostname(),
             None if is_first else cpu_percent,
-            memory.total - memory.available,
-            memory.percent,
+            machine.used_bytes,
+            round(100 * machine.used_bytes / machine.memory_bytes, 1),
             _sample_gpus() if reserved_gpus else (),
             min(1.0, reserved_gpus),
         )

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-import psutil
-
 from ripieno.cluster.gpu_count_and_ip import count_local_gpus
 from ripieno.cluster.launchers.errors import CannotFit
 from ripieno.cluster.launchers.launcher_interface import GB, ResourceRequest
 from ripieno.cluster.launchers.node_labels import format_labels, matches_labels
 from ripieno.cluster.launchers.ray_queries import read_cluster
+from ripieno.machine_size import measure_machine
 
 UNITS = 10_000
 """Ray's fixed-point units per CPU or GPU. They avoid rounding errors such as 0.6 - 0.5 < 0.1."""
@@ -31,7 +30,7 @@ def check_fits(address: str | None, needs: Sequence[ResourceRequest], *, may_gro
         NoCluster, TokenRefused, CannotFit: Within a few seconds.
     """
     if address is None:
-        _require_memory(needs, [ResourceRequest(memory_gb=psutil.virtual_memory().total / GB)], "this machine")
+        _require_memory(needs, [ResourceRequest(memory_gb=measure_machine().memory_bytes / GB)], "this machine")
         gpus = float(count_local_gpus())
         require_capacity([need._replace(cpu=0.0) for need in needs], [ResourceRequest(0.0, gpus)], "this machine")
         return {"CPU": _sum([*map(_to_units, needs)]).cpu, "GPU": gpus}

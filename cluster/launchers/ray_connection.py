@@ -14,7 +14,6 @@ from tempfile import gettempdir
 from threading import Event
 from typing import Any
 
-import psutil
 import ray
 
 from ripieno.cluster.launchers.errors import ImageUnusable, NoCluster, StartFailed, TokenRefused, VersionUnsupported
@@ -22,6 +21,7 @@ from ripieno.cluster.launchers.ray_queries import keep_sigterm_handler, reload_r
 from ripieno.cluster.runtime_environment import PRIVATE_RAY_ENV, RunEnvironment
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.shared_memory_cleanup import reap
+from ripieno.machine_size import measure_machine
 
 LOCAL_OPTIONS: Mapping[str, Any] = {
     "object_store_memory": 100 << 20,  # tensors never go through the object store
@@ -113,7 +113,7 @@ def _start_private_instance(cpus: int, actors: int, *, is_bare: bool = True) -> 
         with ExitStack() as stack:
             options = {
                 "num_cpus": cpus,
-                "_memory": psutil.virtual_memory().total,
+                "_memory": measure_machine().memory_bytes,
                 "_temp_dir": stack.enter_context(_make_private_folder()),
                 **LOCAL_OPTIONS,
             }

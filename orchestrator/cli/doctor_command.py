@@ -16,9 +16,9 @@ from importlib.metadata import PackageNotFoundError, requires, version
 from pathlib import Path
 from typing import NamedTuple
 
-import psutil
 from packaging.requirements import Requirement
 
+from ripieno.machine_size import measure_machine
 from ripieno.orchestrator.cli.controller_commands import LOOPBACK
 from ripieno.orchestrator.cli.shared_options import RUNS
 from ripieno.orchestrator.client.credentials_file import Access, ControllerUnreachable, find_access_file
@@ -110,16 +110,18 @@ def _check_plugins() -> Iterator[Finding]:
 
 
 def _check_cores() -> Finding:
-    cores, load = len(os.sched_getaffinity(0)), os.getloadavg()[0]
-    advice = "The machine is overloaded: runs will be slow and timings unreliable." if load > cores + 1 else ""
+    cores = measure_machine().cpus
+    load = os.getloadavg()[0]
+    is_overloaded = load > (os.cpu_count() or cores) + 1  # the load is the whole host's, even in a container
+    advice = "The machine is overloaded: runs will be slow and timings unreliable." if is_overloaded else ""
     return Finding("cores", f"{cores} available, load {load:.1f}", advice)
 
 
 def _check_memory() -> Finding:
-    memory = psutil.virtual_memory()
-    found = f"{memory.available / GIB:.1f} of {memory.total / GIB:.1f} GiB free"
+    machine = measure_machine()
+    found = f"{machine.free_bytes / GIB:.1f} of {machine.memory_bytes / GIB:.1f} GiB free"
     return Finding(
-        "memory", found, "Low memory: each worker needs at least 0.4 GiB." if memory.available < 2 * GIB else ""
+        "memory", found, "Low memory: each worker needs at least 0.4 GiB." if machine.free_bytes < 2 * GIB else ""
     )
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import gc
-import os
 import signal
 import sys
 from collections.abc import Iterator, Sequence
@@ -14,6 +13,8 @@ from types import FrameType
 from typing import Annotated
 
 import typer
+
+from ripieno.machine_size import measure_machine
 
 MAX_DEFAULT_THREADS = 4
 """Each thread holds a tensor, and more threads only wait for the disk."""
@@ -83,7 +84,7 @@ def merge(
 ) -> None:
     """Merge model files tensor by tensor, or run a mergekit configuration."""
     models = models or []
-    threads = threads or min(len(os.sched_getaffinity(0)), MAX_DEFAULT_THREADS)
+    threads = threads or min(measure_machine().cpus, MAX_DEFAULT_THREADS)
     with _exit_on_signals():
         if "torch" not in sys.modules:
             _import_torch([*models, base or ""])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -11,7 +10,6 @@ from socket import gethostname
 from threading import Event, Thread
 from typing import NamedTuple
 
-import psutil
 import structlog
 
 from ripieno.cluster.gpu_count_and_ip import count_local_gpus
@@ -19,6 +17,7 @@ from ripieno.cluster.launchers import ClusterError, ResourceRequest, read_cluste
 from ripieno.cluster.launchers.cluster_state import NodeState
 from ripieno.cluster.launchers.launcher_interface import GB
 from ripieno.cluster.launchers.node_liveness import Node, is_node_reachable, is_port_closed
+from ripieno.machine_size import measure_machine
 from ripieno.orchestrator.controller.autoscaling import UNLIMITED
 from ripieno.orchestrator.controller.node_pools import count_pools, get_resource_kind
 from ripieno.orchestrator.controller.run_queue import Entry, has_allocation
@@ -106,9 +105,10 @@ def watch_cluster_capacity(address: str, grows_to: Mapping[str, int], owner: str
 
 def get_local_capacity() -> Capacity:
     """Return this machine's capacity, with a GPU pool only if it has GPUs."""
+    machine = measure_machine()
     gpus = count_local_gpus()
-    total = {"CPU": len(os.sched_getaffinity(0))} | ({"GPU": gpus} if gpus else {})
-    memory_gb = dict.fromkeys(total, psutil.virtual_memory().total / GB)
+    total = {"CPU": machine.cpus} | ({"GPU": gpus} if gpus else {})
+    memory_gb = dict.fromkeys(total, machine.memory_bytes / GB)
     return Capacity(total, total, memory_gb, memory_gb)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -13,6 +12,7 @@ from pathlib import Path
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.runtime_environment import build_search_path
 from ripieno.cluster.shared_memory import SharedFolder
+from ripieno.machine_size import measure_machine
 from ripieno.orchestrator.core.event_and_action_types import Json
 from ripieno.orchestrator.errors import NoPlace, RunFailed
 from ripieno.orchestrator.models.previous_stage_artifacts import map_previous_files
@@ -56,7 +56,7 @@ def _make_plan(spec: Spec, address: str | None, cluster: Prestart | None) -> Pla
         )
     available, needs = require_capacity(spec, Prestart(address)), list_initial_resources(spec)
     if address is None:  # a local Ray declares as many CPUs as the run needs, so report the real count
-        available = {**available, "CPU": float(len(os.sched_getaffinity(0)))}
+        available = {**available, "CPU": float(measure_machine().cpus)}
     verb = get_verb(spec)
     rows, parameters = _plan_task(spec, cluster) if spec.task else ((), 0)
     state = Path(spec.state).resolve()

@@ -5,7 +5,6 @@ Ray is imported lazily, because reading a search's result does not need it.
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Mapping
 
@@ -36,16 +35,16 @@ def allow_fewer_workers(most: int, address: str | None) -> int | dict[str, int]:
 
 def _count_local_places(per_worker: Mapping[str, float]) -> int:
     """Return how many workers fit on this machine, but at least one: preflight explains why that does not fit."""
-    import psutil
-
     from ripieno.cluster.gpu_count_and_ip import count_local_gpus
     from ripieno.cluster.launchers.cluster_state import parse_resources
     from ripieno.cluster.launchers.launcher_interface import GB, ResourceRequest
+    from ripieno.machine_size import measure_machine
 
     if get_connected_address():
         total = parse_resources(sys.modules["ray"].cluster_resources())
     else:
+        machine = measure_machine()
         gpus = count_local_gpus() if per_worker.get("gpu") else 0
-        total = ResourceRequest(len(os.sched_getaffinity(0)), gpus, {}, psutil.virtual_memory().total / GB)
+        total = ResourceRequest(machine.cpus, gpus, {}, machine.memory_bytes / GB)
     needs = ResourceRequest(per_worker.get("cpu", 1.0), per_worker.get("gpu", 0.0), {}, per_worker.get("memory_gb", 0))
     return max(1, needs.count_places(total))

@@ -12,6 +12,7 @@ from mlflow.entities import LoggedModel
 from mlflow.models import Model
 from torch import nn
 
+from ripieno.machine_size import measure_machine
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.tracking.final_results_payload import ModelFiles
 from ripieno.orchestrator.tracking.pytorch_flavor import export_traced
@@ -22,7 +23,6 @@ from ripieno.trainers.tasks.example_model_inputs import Call, load_call, record_
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.tasks.huggingface_export import is_adapter, is_pretrained_ensemble
 from ripieno.trainers.tasks.recorded_outputs import check_outputs
-from ripieno.trainers.tensors.allocator_tuning import memory_bytes
 
 EXPORT_COPIES = 3  # the model, its serialized form, and the copy that is loaded to check it
 PROBES = 8  # batches that are searched for other input shapes
@@ -34,7 +34,7 @@ def write_flavor(files: ModelFiles, paths: Sequence[str], folder: Path, logged: 
     The text model of a HuggingFaceTask, or one with an adapter, gets the transformers flavor. Other models are traced;
     a text model that cannot be traced gets the transformers flavor too. The metadata has the classes and columns.
     """
-    if (needed_bytes := EXPORT_COPIES * files.weights.stat().st_size) > memory_bytes():
+    if (needed_bytes := EXPORT_COPIES * files.weights.stat().st_size) > measure_machine().memory_bytes:
         raise MemoryError(
             f"exporting the model needs {needed_bytes / 1e9:,.1f} GB, which is more than this host's memory"
         )

@@ -17,6 +17,7 @@ import structlog
 
 from ripieno.cluster.forkserver import ForkServer, ForkServerUnavailable
 from ripieno.cluster.runtime_environment import ENVIRONMENT_ENV
+from ripieno.machine_size import measure_machine
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import extract_stage
 from ripieno.orchestrator.workers.controller_fork_server import get_controller_fork_server
@@ -128,6 +129,7 @@ def _fork_from_command(server: ForkServer, threads: int) -> socket.socket | None
     from threadpoolctl import threadpool_limits
 
     # NumPy is already imported, so OMP_NUM_THREADS comes too late for it. Its own variable takes precedence.
+    # OpenBLAS caps that variable at the affinity, whatever the CPU quota, and its sums depend on the thread count.
     limit = None if "OPENBLAS_NUM_THREADS" in os.environ else min(threads, len(os.sched_getaffinity(0)))
     with suppress(ImportError, OSError), threadpool_limits(limit, "blas"):  # reported where the module is needed
         return server.start_from_this_process(WORKER_MODULES, _reset_command_settings)
@@ -207,7 +209,7 @@ def _size_local_ray(spec: Spec) -> Mapping[str, Any]:
     ]
     section, hosts = spec.section, count_worker_hosts(spec)
     own_actors = section.max_worker_count if get_worker_resources(spec).gpu or hosts > 1 else 0
-    task_cpus = len(os.sched_getaffinity(0)) if spec.searches_objective else 0  # for Ray tasks that trials start
+    task_cpus = measure_machine().cpus if spec.searches_objective else 0  # for Ray tasks that trials start
     return {
         "cpus": task_cpus + max(math.ceil(sum(needs.cpu for needs in stage)) for stage in stages),
         "actors": 1 + (0 if spec.served else own_actors * hosts),

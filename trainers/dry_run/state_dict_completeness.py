@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parameter import is_lazy
 
+from ripieno.machine_size import measure_machine
 from ripieno.trainers.data.batch_collation import map_batch
 from ripieno.trainers.dry_run.errors import USER_ERRORS, CheckFailed, report_user_errors
 from ripieno.trainers.dry_run.input_and_report_types import DryRunPlan
@@ -23,7 +24,6 @@ from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.losses import compute_raw_loss
-from ripieno.trainers.tensors.allocator_tuning import memory_bytes
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
@@ -130,7 +130,7 @@ def _build_if_small(context: Context, part: DryRunPlan, call: str) -> object:
 
 def _require_memory(part: DryRunPlan, call: str, size_bytes: int) -> None:
     """Raise CheckFailed if the model and its offloaded state exceed this machine's memory."""
-    limit_bytes = memory_bytes()
+    limit_bytes = measure_machine().memory_bytes
     if (total_bytes := size_bytes * (part.offloaded + (not part.on_disk))) > limit_bytes:
         note = f" ({total_bytes / 1e9:,.1f} GB with offloaded state)" if part.offloaded else ""
         fix = (

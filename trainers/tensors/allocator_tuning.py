@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import os
 
 _M_TRIM_THRESHOLD, _M_MMAP_MAX, _M_ARENA_MAX = -1, -4, -8  # values from malloc.h
 
@@ -26,8 +25,3 @@ def release_freed_memory() -> None:
     """Return freed pages to the OS, after work whose allocations will not recur. Does nothing without `malloc_trim`."""
     if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
         trim(0)
-
-
-def memory_bytes() -> int:
-    """Return this machine's physical memory."""
-    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")

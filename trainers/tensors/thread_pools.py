@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -13,6 +12,8 @@ from threading import local
 from typing import TypeVar
 
 import torch
+
+from ripieno.machine_size import measure_machine
 
 MIN_ELEMENTS_PER_THREAD = 1 << 18
 """Minimum number of elements per thread: about a quarter of a millisecond of work."""
@@ -99,8 +100,13 @@ def map_with_prefetch(
 def _count_cores() -> int:
     if getattr(_thread, "is_alone", False):
         return 1
-    cores = len(os.sched_getaffinity(0))
+    cores = _count_machine_cpus()
     return cores if _limit is None else min(_limit, cores)
+
+
+@cache
+def _count_machine_cpus() -> int:
+    return measure_machine().cpus
 
 
 @cache

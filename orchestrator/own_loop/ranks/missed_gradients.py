@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import cache
-from pathlib import Path
 from threading import Lock, Thread
 from typing import Any
 
-import psutil
 import torch
 from torch import Tensor
 
+from ripieno.machine_size import measure_machine
 from ripieno.trainers.gradient_exchange.float_averaging import FloatMean
 
 MEMORY_SHARE = 0.25
@@ -21,8 +19,6 @@ MEMORY_SHARE = 0.25
 MIN_LAG = 2
 CHUNK_BYTES = 1 << 24
 
-CGROUPS = Path("/sys/fs/cgroup")
-
 
 def choose_lag(max_lag: int, gradient_bytes: int, ranks_on_host: int) -> int:
     """Return the number of steps that a rank may fall behind: `max_lag`, unless their gradients would not fit."""
@@ -30,19 +26,9 @@ def choose_lag(max_lag: int, gradient_bytes: int, ranks_on_host: int) -> int:
     return min(max_lag, max(fitting, MIN_LAG))
 
 
-@cache
+@cache  # every step asks
 def find_memory_bytes() -> int:
-    """Return the host's memory, or the lowest limit of this process's cgroup and its ancestors."""
-    limits = [psutil.virtual_memory().total]
-    with suppress(OSError):
-        for line in Path("/proc/self/cgroup").read_text().splitlines():
-            _, controllers, path = line.split(":", 2)
-            root, name = (CGROUPS / controllers, "memory.limit_in_bytes") if controllers else (CGROUPS, "memory.max")
-            own = Path(path.lstrip("/"))
-            for folder in (own, *own.parents):
-                with suppress(OSError, ValueError):  # the file is absent, or says "max"
-                    limits.append(int((root / folder / name).read_text()))
-    return min(limits)
+    return measure_machine().memory_bytes
 
 
 class QueuedMean:

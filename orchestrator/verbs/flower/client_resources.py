@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 from dataclasses import replace
 from math import ceil, floor, inf
 from pathlib import Path
 from typing import Any
 
 from ripieno.cluster.gpu_count_and_ip import count_local_gpus
+from ripieno.machine_size import measure_machine
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.yaml_loading import Source
@@ -40,7 +40,7 @@ def add_client_workers(source: Source, *, on_cluster: bool) -> Source:
     flower = spec.flower.model_dump(mode="json", exclude_unset=True)
     resources = spec.resources.model_dump(mode="json", exclude_unset=True)
     each = resources.get("per_worker", {})
-    cores = inf if on_cluster else len(os.sched_getaffinity(0))
+    cores = inf if on_cluster else measure_machine().cpus
     gpus = inf if on_cluster else count_local_gpus()
     if "workers" not in flower and ("cpu" in each or given.gpu or spec.resources.placement == "strict_pack"):
         workers, shares = _divide_node(spec, clients, cpu, gpu, cores)
