@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from rich.console import Group, RenderableType
 from rich.table import Table
@@ -50,10 +51,10 @@ def render_progress(runs: Sequence[SubmittedRun], now_s: float) -> RenderableTyp
 
 def render_results(runs: Sequence[SubmittedRun], state: Path, programs: str = "") -> RenderableType:
     """Render each run's result, the registered models, and the commands that show more, prefixed by `programs`."""
-    table = _make_table("run", "status", "result")
+    table = _make_table("run", "status", "result", last="method and notes")
     for run in runs:
         result = format_headline(run.outcome.metrics) if run.outcome else ""
-        notes = [run.why, *(_list_notes(run.outcome) if run.outcome else ())]
+        notes = [run.why, *(_list_notes(run.spec, run.outcome) if run.outcome else ())]
         table.add_row(run.run, render_status(run.status), Text(result), Text("; ".join(filter(None, notes))))
     outcomes = [run.outcome for run in runs if run.outcome]
     commands = [(uri, "model") for outcome in outcomes for label, uri in outcome.rows if label == "registered"]
@@ -66,15 +67,18 @@ def render_results(runs: Sequence[SubmittedRun], state: Path, programs: str = ""
     return Group(table, "", render_commands(dict.fromkeys(located)))
 
 
-def _make_table(*columns: str) -> Table:
+def _make_table(*columns: str, last: str = "") -> Table:
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
     for name in columns:
         table.add_column(name, no_wrap=True)
-    table.add_column(overflow="fold")
+    table.add_column(last, overflow="fold")
     return table
 
 
-def _list_notes(outcome: Outcome) -> Iterator[str]:
+def _list_notes(spec: Mapping[str, Any], outcome: Outcome) -> Iterator[str]:
+    from ripieno.orchestrator.verbs.spec_summary import describe_stored_method
+
+    yield describe_stored_method(spec, outcome)
     if saved := outcome.time_saved:
         share = 1 - saved.actual_s / saved.same_data_s
         if round(share, 2):

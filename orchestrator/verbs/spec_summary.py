@@ -6,7 +6,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.multi_stage_specs import extract_stage
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.text_formatting import format_task
 from ripieno.orchestrator.verbs.registry import get_verb
 
@@ -40,3 +42,14 @@ def describe_stored_spec(spec: Mapping[str, Any]) -> list[tuple[str, str]]:
         return [*task, *get_verb(parsed).describe(parsed)]
     except ValueError:
         return [("task", str(spec.get("task", "?")))]
+
+
+def describe_stored_method(spec: Mapping[str, Any], outcome: Outcome) -> str:
+    """Name the method of a run, or of each stage of a chain; "" if the spec is damaged or from a newer release."""
+    try:
+        first = parse_stored(spec)
+        stages = [first, *(extract_stage(first, number) for number in range(1, len(first.then) + 1))]
+        methods = [get_verb(stage).describe_method(stage, outcome) for stage in stages]
+    except ValueError:
+        return ""
+    return ", then ".join(filter(None, methods))

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from pyarrow import feather
 from safetensors.torch import load_file
 
 import ripieno
@@ -15,6 +16,7 @@ from ripieno.orchestrator.cli.web_ui_pages import open_source
 from tests.compat.public_surface import invoke
 from tests.compat.stored_releases import ALL, FIRST, SECOND, WITHOUT_MODEL, Unpack, list_runs, read_json
 from tests.support.web_pages import read_view
+from tests.unit.cli.test_results_table import print_row
 
 pytestmark = pytest.mark.parametrize("release", ALL)
 
@@ -34,6 +36,17 @@ def test_runs_list_and_show_as_they_ended(unpack: Unpack, release: str) -> None:
     for name in (*VERBS, "chain", "ray-train", "train-killed", "chain-stopped"):
         assert read_json("show", name) == [listed[name]]
         assert name in invoke("show", name)
+
+
+def test_the_table_of_results_names_the_methods(unpack: Unpack, release: str) -> None:
+    state = unpack(release, "dbw", "scaffold", "pbt", "merge", "merge-stopped", "chain")
+    rows = {run.name: print_row(run.spec, run.outcome) for run in ripieno.runs()}
+    for method in ("dbw", "scaffold", "pbt"):
+        assert method in rows[method]
+    for name in ("merge", "chain.3-merge"):
+        models = feather.read_table(state / name / "results/candidates.arrow").to_pylist()
+        source, chosen = (model for model in models if model["best"])
+        assert rows[name].endswith(f" {chosen['label']}; best source: test accuracy {source['test_accuracy']:.4g}")
 
 
 def test_runs_are_reported_and_compared(unpack: Unpack, release: str) -> None:

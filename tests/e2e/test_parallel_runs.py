@@ -100,6 +100,12 @@ def check_example(output, folder):
     printed = dict(re.findall(r"^r-\w+-(\w+) +done +test accuracy ([\d.]+)", output, re.MULTILINE))
     assert [*printed] == ["train", "federate", "search", "ensemble"], output
     assert min(map(float, printed.values())) > 0.7
+    for label, method in {"train": "dynamic", "federate": "fedlaw_checked", "search": "autohas"}.items():
+        assert re.search(rf"-{label} +done .* {method}", output)
+    (manifest,) = folder.glob("runs/*-ensemble/results/merge.json")
+    merged = json.loads(manifest.read_text())
+    best = merged["alternatives"]["best_source"]["metrics"]["test"]["accuracy"]
+    assert re.search(rf"-ensemble +done .* {re.escape(merged['chosen'])}; .* test accuracy {best:.4g}", output)
     uri = f"sqlite:///{folder}/mlflow.db"
     client = mlflow.MlflowClient(uri, uri)
     tracked = client.search_runs([client.get_experiment_by_name("signals").experiment_id])

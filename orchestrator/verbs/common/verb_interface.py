@@ -15,6 +15,7 @@ from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
 from ripieno.orchestrator.spec.shared_sections import ByMetric
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.tracking.final_results_payload import ChildSource
 from ripieno.orchestrator.verbs.common.run_profile import Processes, RunProfile, build_task_profile, describe_processes
 from ripieno.trainers.tasks.dataset_splits import Split
@@ -51,6 +52,10 @@ def _no_warnings(strategy: Strategy) -> Sequence[str]:
 
 def _no_notices(spec: Spec) -> Iterable[str]:
     return ()
+
+
+def _no_method(spec: Spec, outcome: Outcome) -> str:
+    return ""
 
 
 def _no_inputs(spec: Spec) -> Mapping[str, Path | Tensors]:
@@ -104,6 +109,7 @@ class Verb:
         children: The source of nested MLflow runs that are logged during the run, if any.
         result_modules: Slow imports of `results`, which an idle engine makes in advance.
         notices: Warnings about the spec, for `--check` and the start of the run.
+        describe_method: Names the method of a run that has ended. A chain's stages get the chain's outcome.
         processes, profile: Describe the run to the controller.
         keeps_source_models: True if the models of the runs that it names must compute what they did in those runs.
         validate: Finds conflicts between the verb's options, without I/O.
@@ -127,6 +133,7 @@ class Verb:
     result_modules: Sequence[str] = ()
     _: KW_ONLY
     notices: Callable[[Spec], Iterable[str]] = _no_notices
+    describe_method: Callable[[Spec, Outcome], str] = _no_method
     processes: Callable[[Spec], Processes] = describe_processes
     profile: Callable[[Spec], RunProfile] = build_task_profile
     keeps_source_models: bool = False

@@ -10,6 +10,7 @@ from ripieno.orchestrator.quorum import Full
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
 from ripieno.orchestrator.verbs.common.verb_interface import Verb, plan_evaluation
 from ripieno.orchestrator.verbs.compress.compressed_model_selection import Compression, CompressionSettings
@@ -70,6 +71,10 @@ def _write_results(finished: FinishedRun) -> Results:
     return write_results(finished)
 
 
+def _describe_method(spec: Spec, outcome: Outcome) -> str:
+    return outcome.tags.get("ripieno.compression", "")
+
+
 COMPRESS = Verb(
     _build_strategy,
     lambda spec: Full(),
@@ -81,6 +86,7 @@ COMPRESS = Verb(
     preparation=_build_preparation,
     resolved=lambda spec: inherit_model_arguments(resolve_start(spec)),
     keeps_source_models=True,
+    describe_method=_describe_method,
     validate=validate_compress,
     preflight=check_compress,
     dry_run=plan_dry_run,

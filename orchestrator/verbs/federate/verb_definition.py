@@ -15,6 +15,7 @@ from ripieno.orchestrator.spec import Federate, Spec
 from ripieno.orchestrator.spec.federate_section import EvaluateClients, PriorSteps, SamplePrivacy
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.strategies.training.learning_rate_scaling import resolve_percentages
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.text_formatting import format_count
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
@@ -33,6 +34,7 @@ from ripieno.orchestrator.verbs.federate.privacy_report import (
     report_sample_privacy,
     report_sample_privacy_bound,
 )
+from ripieno.orchestrator.verbs.federate.results.method_names import METHOD_TAG
 from ripieno.orchestrator.verbs.federate.spec_validation import validate_single_federation
 from ripieno.orchestrator.verbs.federate.strategy.client_sampling import ClientSampling
 from ripieno.orchestrator.verbs.federate.strategy.excluded_clients import describe_untrained
@@ -395,6 +397,11 @@ def _resolve(spec: Spec) -> Spec:
     return spec.model_copy(update={"federate": federate.model_copy(update={"local": local})})
 
 
+def _describe_method(spec: Spec, outcome: Outcome) -> str:
+    rule = outcome.tags.get(METHOD_TAG, _get_section(spec).aggregation.method)
+    return f"aggregation {rule}"
+
+
 FEDERATE = Verb(
     _build_strategy,
     _build_quorum,
@@ -406,6 +413,7 @@ FEDERATE = Verb(
     build_preparation,
     resolved=_resolve,
     notices=describe_unused_server,
+    describe_method=_describe_method,
     validate=validate_single_federation,
     preflight=check_federate,
     dry_run=plan_dry_run,

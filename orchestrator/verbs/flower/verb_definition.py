@@ -14,9 +14,11 @@ from ripieno.orchestrator.result_files.result_writer_interface import FinishedRu
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.flower_section import Flower
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.verbs.common.run_profile import RunProfile
 from ripieno.orchestrator.verbs.common.unsaved_work import UnsavedWork
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
+from ripieno.orchestrator.verbs.federate.results.method_names import METHOD_TAG
 from ripieno.orchestrator.verbs.flower.spec_validation import (
     CLIENT_CPUS,
     CLIENT_GPUS,
@@ -124,6 +126,11 @@ def _build_profile(spec: Spec) -> RunProfile:
     )
 
 
+def _describe_method(spec: Spec, outcome: Outcome) -> str:
+    strategy = outcome.tags.get(METHOD_TAG)
+    return f"aggregation {strategy}" if strategy else ""
+
+
 FLOWER = Verb(
     _build_strategy,
     lambda spec: Full(),
@@ -136,6 +143,7 @@ FLOWER = Verb(
     result_modules=("ripieno.orchestrator.verbs.flower.results",),
     notices=_list_notices,
     profile=_build_profile,
+    describe_method=_describe_method,
     validate=validate_flower,
     preflight=lambda spec, context: check_flower(spec),
     dry_run=lambda spec: None,

@@ -18,6 +18,7 @@ from ripieno.orchestrator.text_formatting import format_count
 from ripieno.orchestrator.verbs.common.run_profile import RunProfile
 from ripieno.orchestrator.verbs.common.verb_interface import Verb, plan_evaluation
 from ripieno.orchestrator.verbs.merge.preflight_checks import check_merge, plan_dry_run
+from ripieno.orchestrator.verbs.merge.results.chosen_method import describe_chosen_method
 from ripieno.orchestrator.verbs.merge.spec_validation import validate_merge
 from ripieno.orchestrator.verbs.merge.strategy.best_merge_selection import MergeStrategy
 from ripieno.orchestrator.verbs.merge.strategy.merge_settings import (
@@ -171,6 +172,7 @@ MERGE = Verb(
     resolved=_resolve,
     profile=_build_profile,
     keeps_source_models=True,
+    describe_method=describe_chosen_method,
     validate=validate_merge,
     preflight=check_merge,
     dry_run=plan_dry_run,

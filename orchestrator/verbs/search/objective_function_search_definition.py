@@ -27,6 +27,7 @@ from ripieno.orchestrator.searching.trial_resources import TrialResources
 from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.text_formatting import format_count, format_task
 from ripieno.orchestrator.verbs.common.run_profile import RunProfile
 from ripieno.orchestrator.verbs.common.unsaved_work import UnsavedTrials
@@ -195,6 +196,11 @@ def _build_profile(spec: Spec) -> RunProfile:
     )
 
 
+def _describe_method(spec: Spec, outcome: Outcome) -> str:
+    search = get_search_section(spec)
+    return f"search {search.optuna_sampler or search.advisor or search.method.name}"
+
+
 OBJECTIVE_SEARCH = Verb(
     strategy=_build_strategy,
     quorum=lambda spec: First(),
@@ -208,6 +214,7 @@ OBJECTIVE_SEARCH = Verb(
     result_modules=RESULT_MODULES,
     warnings=list_warnings,
     profile=_build_profile,
+    describe_method=_describe_method,
     validate=validate_objective_search,
     preflight=lambda spec, context: check_objective_search(spec),
     dry_run=_plan_dry_run,

@@ -25,6 +25,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.search_section import MAX_TRIALS, Search
 from ripieno.orchestrator.spec.validation_errors import Violation
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.text_formatting import format_amount, format_count, format_progress
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
 from ripieno.orchestrator.verbs.common.run_profile import RunProfile
@@ -376,6 +377,10 @@ def _build_profile(spec: Spec) -> RunProfile:
     )
 
 
+def _describe_method(spec: Spec, outcome: Outcome) -> str:
+    return f"search {get_search_section(spec).method.name}"
+
+
 SEARCH = Verb(
     strategy=lambda spec: get_search_method(spec).strategy(spec),
     quorum=lambda spec: get_search_method(spec).quorum(spec),
@@ -388,6 +393,7 @@ SEARCH = Verb(
     resolved=lambda spec: resolve_earlier_search(resolve_start(spec)),
     notices=list_federated_notices,
     profile=_build_profile,
+    describe_method=_describe_method,
     validate=validate_search,
     preflight=_check,
     dry_run=plan_dry_run,

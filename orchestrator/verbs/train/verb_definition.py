@@ -38,6 +38,7 @@ from ripieno.orchestrator.strategies.training import (
     SyncTraining,
     SyncTrainingSettings,
 )
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.text_formatting import format_amount, format_count
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
 from ripieno.orchestrator.verbs.common.run_profile import RunProfile
@@ -362,6 +363,10 @@ def _build_profile(spec: Spec) -> RunProfile:
     return RunProfile(gathers=True)
 
 
+def _describe_method(spec: Spec, outcome: Outcome) -> str:
+    return f"quorum {_get_section(spec).quorum}"
+
+
 TRAIN = Verb(
     _build_strategy,
     _build_quorum,
@@ -376,6 +381,7 @@ TRAIN = Verb(
     resolved=resolve_start,
     warnings=_get_warnings,
     profile=_build_profile,
+    describe_method=_describe_method,
     validate=validate_train,
     preflight=check_train,
     dry_run=plan_dry_run,

@@ -24,6 +24,7 @@ from ripieno.orchestrator.spec.merge_section import SourceFile
 from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.text_formatting import format_metric
 from ripieno.orchestrator.verbs.merge.results.charts import chart_candidates, chart_cosines
+from ripieno.orchestrator.verbs.merge.results.chosen_method import CHOSEN_ROW, SOURCE_ROW
 from ripieno.orchestrator.verbs.merge.strategy.best_merge_selection import MergeStrategy
 from ripieno.orchestrator.verbs.merge.strategy.candidate_model import MergeEntry
 from ripieno.orchestrator.verbs.merge.strategy.merge_settings import NEGATIVE_FLIPS
@@ -130,8 +131,8 @@ def _summarize(
         for number, row in enumerate(candidates[:shown])
     ]
     overflow = [("", f"and {left_out} more in results/candidates.arrow")] if left_out > 0 else []
-    compared = {"before": source, "equal weights": strategy.equal_weights, "after": chosen}
-    remarks = {"before": " (the best source)"}
+    compared = {SOURCE_ROW: source, "equal weights": strategy.equal_weights, CHOSEN_ROW: chosen}
+    remarks = {SOURCE_ROW: " (the best source)"}
     ends = [
         (name, f"{entry.label}{remarks.get(name, '')}: {_format_metrics(entry)}")
         for name, entry in compared.items()
