@@ -373,7 +373,7 @@ class ReadLogResponse(_message.Message):
     def __init__(self, text: _Optional[bytes] = ..., run: _Optional[_Union[RunInfo, _Mapping]] = ...) -> None: ...
 
 class Progress(_message.Message):
-    __slots__ = ("run", "done", "total", "unit", "present", "workers", "frame", "doubled_speed", "unrecorded_s", "gpu_ids", "grant_serial", "wanted_workers", "busy_nodes", "extent", "unsaved_s", "longest_unsaved_s", "save_s", "attempts", "moves", "node_speeds", "alerts", "idle_gpu_s")
+    __slots__ = ("run", "done", "total", "unit", "present", "workers", "frame", "doubled_speed", "unrecorded_s", "gpu_ids", "grant_serial", "wanted_workers", "busy_nodes", "extent", "unsaved_s", "longest_unsaved_s", "save_s", "work_outcome", "attempts", "moves", "node_speeds", "alerts", "idle_gpu_s")
     class GpuIdsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -405,6 +405,7 @@ class Progress(_message.Message):
     UNSAVED_S_FIELD_NUMBER: _ClassVar[int]
     LONGEST_UNSAVED_S_FIELD_NUMBER: _ClassVar[int]
     SAVE_S_FIELD_NUMBER: _ClassVar[int]
+    WORK_OUTCOME_FIELD_NUMBER: _ClassVar[int]
     ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
     MOVES_FIELD_NUMBER: _ClassVar[int]
     NODE_SPEEDS_FIELD_NUMBER: _ClassVar[int]
@@ -427,12 +428,13 @@ class Progress(_message.Message):
     unsaved_s: float
     longest_unsaved_s: float
     save_s: float
+    work_outcome: str
     attempts: _containers.RepeatedCompositeFieldContainer[NodeAttempt]
     moves: _containers.RepeatedCompositeFieldContainer[MoveRequest]
     node_speeds: _containers.ScalarMap[str, float]
     alerts: _containers.RepeatedScalarFieldContainer[str]
     idle_gpu_s: float
-    def __init__(self, run: _Optional[str] = ..., done: _Optional[float] = ..., total: _Optional[float] = ..., unit: _Optional[str] = ..., present: _Optional[int] = ..., workers: _Optional[int] = ..., frame: _Optional[bytes] = ..., doubled_speed: _Optional[float] = ..., unrecorded_s: _Optional[float] = ..., gpu_ids: _Optional[_Mapping[str, str]] = ..., grant_serial: _Optional[int] = ..., wanted_workers: _Optional[int] = ..., busy_nodes: _Optional[_Iterable[str]] = ..., extent: _Optional[str] = ..., unsaved_s: _Optional[float] = ..., longest_unsaved_s: _Optional[float] = ..., save_s: _Optional[float] = ..., attempts: _Optional[_Iterable[_Union[NodeAttempt, _Mapping]]] = ..., moves: _Optional[_Iterable[_Union[MoveRequest, _Mapping]]] = ..., node_speeds: _Optional[_Mapping[str, float]] = ..., alerts: _Optional[_Iterable[str]] = ..., idle_gpu_s: _Optional[float] = ...) -> None: ...
+    def __init__(self, run: _Optional[str] = ..., done: _Optional[float] = ..., total: _Optional[float] = ..., unit: _Optional[str] = ..., present: _Optional[int] = ..., workers: _Optional[int] = ..., frame: _Optional[bytes] = ..., doubled_speed: _Optional[float] = ..., unrecorded_s: _Optional[float] = ..., gpu_ids: _Optional[_Mapping[str, str]] = ..., grant_serial: _Optional[int] = ..., wanted_workers: _Optional[int] = ..., busy_nodes: _Optional[_Iterable[str]] = ..., extent: _Optional[str] = ..., unsaved_s: _Optional[float] = ..., longest_unsaved_s: _Optional[float] = ..., save_s: _Optional[float] = ..., work_outcome: _Optional[str] = ..., attempts: _Optional[_Iterable[_Union[NodeAttempt, _Mapping]]] = ..., moves: _Optional[_Iterable[_Union[MoveRequest, _Mapping]]] = ..., node_speeds: _Optional[_Mapping[str, float]] = ..., alerts: _Optional[_Iterable[str]] = ..., idle_gpu_s: _Optional[float] = ...) -> None: ...
 
 class NodeAttempt(_message.Message):
     __slots__ = ("outcome", "work", "node_id", "gpus", "message")

@@ -29,7 +29,8 @@ class AttachedEngines:
         return Process(NO_PID, entry.since_s)
 
     def alive(self, entry: Entry) -> bool:
-        return entry.status is Status.RUNNING or not self._heartbeats.has_released(entry.run)
+        is_working = entry.status is Status.RUNNING and not entry.placement.is_released
+        return is_working or not self._heartbeats.has_released(entry.run)
 
     def stop(self, entry: Entry) -> None:
         """Do nothing, because each reply to a heartbeat has the status."""

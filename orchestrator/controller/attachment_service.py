@@ -71,7 +71,9 @@ class AttachmentService(SubmissionService):
         attachment = self._require_attached(entry, caller)
         if attachment.session != request.session:
             return pb.AttachedOrder(status=Status.FAILED, why="another process has taken the run over")
-        self._heartbeats.note_script(entry.run, has_released=request.holds_nothing and entry.status is Status.STOPPING)
+        is_restarted = entry.placement.is_released and not request.HasField("progress")  # it needs slots again
+        is_leaving = entry.status is Status.STOPPING or is_restarted
+        self._heartbeats.note_script(entry.run, has_released=request.holds_nothing and is_leaving)
         if entry.status is Status.FAILED and entry.why == SILENT:
             self._queue.set_desired_state(entry.run, DesiredState.RUN, time.time())
             entry = self._queue.get(entry.run)

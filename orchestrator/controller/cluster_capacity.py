@@ -116,6 +116,8 @@ def build_local_node(capacity: Mapping[str, int], memory_gb: float, entries: Ite
     """Return the only node of a controller that uses its own machine."""
     held = {}
     for entry in filter(has_allocation, entries):
+        if entry.placement.is_released:
+            continue
         amount = entry.amount(entry.workers)
         memory = entry.memory_each * entry.workers
         if get_resource_kind(entry.kind) == "GPU":

@@ -82,6 +82,8 @@ class Heartbeats:
     def record(self, progress: pb.Progress) -> int:
         """Record a heartbeat and return the run's target worker count, or 0 for no change."""
         with self._lock:
+            if progress.work_outcome and not self._latest.get(progress.run, pb.Progress()).work_outcome:
+                self.reconcile_requested.set()
             self._latest[progress.run] = progress
             if progress.attempts or progress.moves or progress.alerts or progress.node_speeds or progress.idle_gpu_s:
                 self._reports.append(progress)

@@ -62,6 +62,10 @@ class PlacementTracker:
                 reserved[run][name] = amount
         updated = []
         for entry in entries:
+            entry = self._runs.release_gpus(entry, now_s)
+            if entry.placement.is_released:
+                updated.append(entry)
+                continue
             if entry.status in (Status.RUNNING, Status.STOPPING):
                 entry = self._adopt(entry, reserved[entry.run], now_s)
             if entry.status is Status.RUNNING:

@@ -141,6 +141,11 @@ def book_preemption(entry: Entry, run: Run, plan: Plan) -> Ledger:
     )
 
 
+def book_completion(entry: Entry, now_s: float) -> Ledger:
+    """Return the ledger of a run whose work has ended, so that a stop can no longer lose any of it."""
+    return structs.replace(entry.ledger, settled=count_used(entry, now_s), is_starting=False)
+
+
 def book_exit(entry: Entry, heartbeat: HeartbeatState, now_s: float) -> Ledger:
     """Return the ledger of a run whose engine has exited early. Its last heartbeat may show that it failed to save."""
     before = entry.ledger

@@ -57,7 +57,7 @@ class RunDescriber:
             lost_hours=entry.ledger.lost / 3600,
             preemption=sanitize_text(entry.ledger.cause),
         )
-        if entry.status is Status.RUNNING:
+        if entry.status is Status.RUNNING and not entry.placement.is_released:
             cost = estimate_stop_cost(entry, get_profile(entry), self._heartbeats.get_state(entry.run), now_s)
             info.unsaved_hours = min(info.used_hours, cost.loss / 3600)
         if entry.status is Status.WAITING and is_self_sufficient(entry):  # it waits only for further workers

@@ -63,6 +63,7 @@ class Placement(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         is_placed: The engine has got its first workers.
         failed_starts, stopped_starts: Consecutive earlier placements on which the workers did not start, and in which
             the run was stopped before its work began.
+        is_released: The engine has given up all slots, and only saves the run's results.
     """
 
     shape: Shape | None = None
@@ -72,6 +73,7 @@ class Placement(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     is_placed: bool = False
     failed_starts: int = 0
     stopped_starts: int = 0
+    is_released: bool = False
 
     @property
     def workers(self) -> int:
@@ -425,7 +427,7 @@ class Queue:
 
     def list_allocated(self) -> Sequence[Entry]:
         """Return the runs that hold an allocation, in submission order."""
-        return self._select_cached(_WITH_ALLOCATION)
+        return [entry for entry in self._select_cached(_WITH_ALLOCATION) if not entry.placement.is_released]
 
     def list_by_user(self, user: str) -> Sequence[Entry]:
         """Return all runs of a user in submission order."""

@@ -112,6 +112,7 @@ class Controller:
         self._heartbeats.usage_tags = {entry.run: build_usage_tags(entry, now_s) for entry in started}
         active = [entry for entry in entries if entry.status not in INACTIVE_STATUSES and not entry.is_blocked]
         active = [entry for entry in active if needs_slots(entry, self._heartbeats) or has_allocation(entry)]
+        active = [entry for entry in active if not entry.placement.is_released]
         maintenance = load_setting(self._queue, Maintenance)
         if maintenance.mode or runs.unavailable:
             self._hold(active, maintenance, now_s)

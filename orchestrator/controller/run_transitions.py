@@ -18,8 +18,10 @@ from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.engine_processes import Engines
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.node_monitor import NodeMonitor
+from ripieno.orchestrator.controller.node_pools import get_resource_kind
 from ripieno.orchestrator.controller.run_accounting import (
     accrue_usage,
+    book_completion,
     book_exit,
     book_preemption,
     book_shrink,
@@ -67,6 +69,8 @@ IDLE_STATUS = {
 """Status of an unfinished run without an engine, by the user's requested state."""
 
 TAKEN_BACK = "its nodes were taken or left service before its workers started, so the run is placed again"
+
+SAVING_RESULTS = "has released its GPUs, and is saving its results"
 
 UNKNOWN_PID = 0
 """The pid of an engine that is being started. It remains if the controller dies at that moment."""
@@ -151,7 +155,8 @@ class RunTransitions:
             is_wanted = entry.wish is DesiredState.RUN and needs_slots(entry, self._heartbeats)
             if not is_wanted and entry.status is Status.RUNNING:
                 return self.stop(entry, now_s)
-            if entry.status is Status.RUNNING and (why := self._explain_overtime(entry, now_s)):
+            is_working = entry.status is Status.RUNNING and not entry.placement.is_released
+            if is_working and (why := self._explain_overtime(entry, now_s)):
                 return self.stop(entry, now_s, why=why)
             return entry
         return self._handle_exit(entry, now_s)
@@ -166,7 +171,7 @@ class RunTransitions:
         elif start.has_begun:
             entry = structs.replace(entry, placement=_copy_start_counts(NO_PLACEMENT, entry.placement))
         blamed = self._nodes.record_failed_start(start.node_ids, entry.run, start.failure, now_s)
-        if outcome == "done":
+        if outcome == "done" and not entry.placement.is_released:
             self._nodes.record_success(entry.placement.nodes, entry.run, COMMAND, now_s)
         if outcome in ("done", "failed"):
             return self._set_status(entry, now_s, Status(outcome), why=reason)
@@ -207,7 +212,8 @@ class RunTransitions:
 
     def _explain_overtime(self, entry: Entry, now_s: float) -> str:
         """Return the time limit that a run with an allocation has reached, or ""."""
-        ran_h = (entry.ran_s + now_s - entry.changed_s) / 3600
+        held_s = 0.0 if entry.placement.is_released else now_s - entry.changed_s
+        ran_h = (entry.ran_s + held_s) / 3600
         for name, limit_h in (
             ("schedule.max_run_h", entry.get_schedule("max_run_h")),
             (f"max_run_h of {entry.account}", self.limits.get(entry.account).max_run_h),
@@ -232,13 +238,38 @@ class RunTransitions:
         return self._set_status(entry, now_s, Status.WAITING, deaths=deaths, why=why)
 
     def stop(self, entry: Entry, now_s: float, why: str = "", **values: float) -> Entry:
-        """Ask a run's engine to stop. The run holds its resources until it exits."""
+        """Ask a run's engine to stop. The run holds its resources until it exits or releases them."""
         try:
             self._get_engines(entry).stop(entry)
         except Exception:  # the reply to the next heartbeat stops the engine too
             _log.exception("run_error", run=entry.run)
         ledger = book_stop(entry, self._heartbeats.get_state(entry.run), now_s)
         return self._set_status(entry, now_s, Status.STOPPING, why=why, ledger=ledger, **values)
+
+    def release_gpus(self, entry: Entry, now_s: float) -> Entry:
+        """Take back the slots of a GPU run whose engine has stopped its last workers. The status stays until it exits.
+
+        A run without GPUs keeps its slots, because its export uses them.
+        """
+        if entry.status not in (Status.RUNNING, Status.STOPPING) or entry.placement.is_released:
+            return entry
+        latest = self._heartbeats.latest(entry.run)
+        if latest is None or not latest.work_outcome or get_resource_kind(entry.kind) != "GPU":
+            return entry
+        is_interrupted = latest.work_outcome == "interrupted"
+        if is_interrupted and entry.status is Status.RUNNING:  # a script's engine may continue in these slots
+            return entry
+        if latest.work_outcome == "done":
+            self._nodes.record_success(entry.placement.nodes, entry.run, COMMAND, now_s)
+        self._heartbeats.order(entry.run, 0)
+        return self.update(
+            entry,
+            workers=0,
+            placement=Placement(is_placed=True, is_released=True),
+            ledger=entry.ledger if is_interrupted else book_completion(entry, now_s),
+            why=SAVING_RESULTS if entry.status is Status.RUNNING else entry.why,
+            **accrue_usage(entry, now_s),
+        )
 
     def preempt(self, entry: Entry, now_s: float, run: Run, plan: Plan) -> Entry:
         """Stop a run that a plan leaves out."""
@@ -330,7 +361,7 @@ class RunTransitions:
         if not has_allocation(structs.replace(entry, status=status, **values)):
             values["placement"] = NO_PLACEMENT
         elif status is Status.WAITING:  # its engine has died, and its workers with it
-            values["placement"] = structs.replace(entry.placement, releasing=())
+            values["placement"] = structs.replace(entry.placement, releasing=(), is_released=False)
             values["workers"] = entry.placement.workers
         if _ends_start_early(entry, status):
             values["ledger"] = book_exit(entry, self._heartbeats.get_state(entry.run), now_s)

@@ -35,6 +35,7 @@ class View:
         self._updates: deque[ProgressUpdate] = deque(maxlen=MAX_PENDING_UPDATES)
         self._zero_s = inf  # when the run's clock read 0, on our clock; inf until it starts
         self._lock, self._ended, self._broken = Lock(), Event(), False
+        self._due = Event()
         self._thread = Thread(target=self._run, name="live view", daemon=True)
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
@@ -62,6 +63,10 @@ class View:
     def _read_run_clock(self) -> float:
         return max(monotonic() - self._zero_s, 0.0)
 
+    def refresh(self) -> None:
+        """Have the next frame drawn now. Does not block."""
+        self._due.set()
+
     def __enter__(self) -> Self:
         self._thread.start()
         return self
@@ -70,12 +75,17 @@ class View:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._ended.set()
+        self._due.set()
         self._thread.join()
         self._show()
 
     def _run(self) -> None:
         self._show()
-        while not self._ended.wait(self._every_s):
+        while True:
+            self._due.wait(self._every_s)
+            self._due.clear()
+            if self._ended.is_set():
+                return
             self._show()
 
     def _show(self) -> None:

@@ -30,6 +30,7 @@ class FinishedRun:
         values: The store that resolves the strategy's references.
         save_model: Function that writes weights and their `model()` arguments to a model file.
         history: Function that yields the run's metrics rows in order, by replaying all of its decisions.
+        release_workers: Function that stops the workers, for use after the last call of `save_model`.
     """
 
     files: RunFolder
@@ -38,6 +39,7 @@ class FinishedRun:
     values: Values
     save_model: Callable[[Tensors, Mapping[str, Any], Path], None]
     history: Callable[[], Iterable[Row]]
+    release_workers: Callable[[], None] = lambda: None
 
 
 @dataclass(frozen=True, slots=True)

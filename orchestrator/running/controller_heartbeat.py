@@ -26,6 +26,7 @@ from ripieno.orchestrator.progress import Frame, View
 from ripieno.orchestrator.progress.live_view import ProgressUpdate
 from ripieno.orchestrator.running.controller_attachment import ControllerLink, active_link
 from ripieno.orchestrator.running.stop_signal import Stop
+from ripieno.orchestrator.running.worker_release import ReportRelease, ignore_release
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.text_formatting import format_progress
 from ripieno.orchestrator.tracking.params_and_tags import usage_tags
@@ -46,18 +47,29 @@ T = TypeVar("T")
 
 
 @contextmanager
-def send_heartbeats(spec: Spec, stop: Stop) -> Iterator[tuple[Scaling, Sequence[Observer], Stop]]:
-    """Send heartbeats during the block. Yield the run's scaling policy, extra observers and stop signal.
+def send_heartbeats(
+    spec: Spec, stop: Stop, *, has_next_stage: bool = False
+) -> Iterator[tuple[Scaling, Sequence[Observer], Stop, ReportRelease]]:
+    """Send heartbeats during the block. Yield the run's scaling policy, extra observers, stop signal and reporter.
 
     Without a controller, the run requests its workers itself and `stop` is passed through.
+
+    Args:
+        has_next_stage: If the run succeeds, its chain still needs the allocation.
     """
     if (access := os.environ.get(ENGINE_VARIABLE)) is None:
-        yield request_workers, (), stop
+        yield request_workers, (), stop, ignore_release
         return
     heartbeat = _Heartbeat(active_link.get() or Client(access=access), stop)
     interval_s = COMMAND_INTERVAL_S if spec.command else HEARTBEAT_INTERVAL_S
     with View(get_verb(spec).goal(spec), heartbeat.beat, interval_s) as view:
-        yield heartbeat.scaling, (view, heartbeat), heartbeat
+
+        def report_release(started: Started, outcome: str) -> None:
+            if outcome != "done" or not has_next_stage:
+                heartbeat.note_release(started, outcome)
+                view.refresh()
+
+        yield heartbeat.scaling, (view, heartbeat), heartbeat, report_release
 
 
 class _Heartbeat:
@@ -70,6 +82,7 @@ class _Heartbeat:
         self._resize: Resize = lambda workers: None
         self._has_started = False
         self._may_resize = False
+        self._work_outcome = ""
         self._channel = get_grant_channel()
         self._pool: RemotePool | None = None
         self._unsaved = UnsavedWork()
@@ -113,8 +126,8 @@ class _Heartbeat:
         """Start with the minimum number of workers; the controller decides from then on."""
         self._pool = pool
         self._unsaved = get_verb(spec).profile(spec).make_meter()
-        usage_tags[started.run] = usage_tags.setdefault(started.parent or started.run, {})  # a chain counts as one run
-        self._run, self._resize = started.parent or started.run, resize
+        self._resize = resize
+        self._name_run(started)
         if spec.tracking.enabled:
             state = Path(spec.state).resolve()
             self._recorded_s = partial(load_recorded_s, state / started.run, spec.tracking_uri(state))
@@ -122,6 +135,16 @@ class _Heartbeat:
         first = client.begin_session(spec) if isinstance(client, ControllerLink) else spec.section.initial_worker_count
         self._set_workers(first)
         self._may_resize = True
+
+    def note_release(self, started: Started, outcome: str) -> None:
+        """Say in every further heartbeat that the workers have stopped, so that a new leader learns it too."""
+        self._work_outcome = outcome
+        self._gpus.clear()
+        self._name_run(started)  # a resumed run may have launched no workers
+
+    def _name_run(self, started: Started) -> None:
+        usage_tags[started.run] = usage_tags.setdefault(started.parent or started.run, {})  # a chain counts as one run
+        self._run = started.parent or started.run
 
     def _set_workers(self, workers: int) -> None:
         """Resize the run. Time without workers counts toward neither its patience nor its budget."""
@@ -214,6 +237,7 @@ class _Heartbeat:
             present=frame.ready,
             workers=self._workers,
             frame=msgspec.msgpack.encode(frame),
+            work_outcome=self._work_outcome,
             doubled_speed=frame.doubled_speed,
             unrecorded_s=max(0.0, self._metrics_s - self._recorded_s()),
             gpu_ids={host: ",".join(sorted(ids)) for host, ids in gpus.items()},

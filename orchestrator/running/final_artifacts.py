@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import traceback
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from ripieno import behaviors
 from ripieno.orchestrator.core import Core
@@ -83,11 +83,19 @@ def write_table(run: OpenRun, ending: RunEnd, strategy: Strategy) -> None:
             ending.missing += describe_escaped_cells(escaped, "set predict.escape_formulas=false, or write JSON Lines")
 
 
-def write_results(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelWriter) -> None:
-    """Write the plots and tables of the run's verb."""
+def write_results(
+    run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelWriter, release: Callable[[], None] = lambda: None
+) -> None:
+    """Write the plots and tables of the run's verb, which calls `release` if it has saved further models."""
     with ending.tolerate_failure("plots and tables"):
         finished = FinishedRun(
-            run.files, run.spec, strategy, run.values, writer.save_model, lambda: _read_metric_rows(run, ending)
+            run.files,
+            run.spec,
+            strategy,
+            run.values,
+            writer.save_model,
+            lambda: _read_metric_rows(run, ending),
+            release,
         )
         ending.results = run.verb.results(finished)
 

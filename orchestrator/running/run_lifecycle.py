@@ -68,6 +68,7 @@ from ripieno.orchestrator.running.stop_signal import NeverStop, Stop
 from ripieno.orchestrator.running.trial_publishing import publish_finished_trials, publish_trials
 from ripieno.orchestrator.running.whole_run_statistics import TrainingStatistics, load_statistics
 from ripieno.orchestrator.running.worker_log_collection import RunOutput
+from ripieno.orchestrator.running.worker_release import ReportRelease, ignore_release, release_workers
 from ripieno.orchestrator.running.worker_start import (
     StartAbandoned,
     abandon_without_workers,
@@ -137,6 +138,7 @@ def start(
     fork_server: ForkServer | None = None,
     gpu: str = "",
     callbacks: Sequence[Callback] = (),
+    report_release: ReportRelease = ignore_release,
 ) -> Outcome:
     """Start a run and drive it until it finishes, fails or is stopped.
 
@@ -172,7 +174,7 @@ def start(
             return _run_to_outcome(
                 run,
                 None if spec.of_files else build_core(spec),
-                RunHooks(open_pool, observers, stop or NeverStop(), fork_server, callbacks),
+                RunHooks(open_pool, observers, stop or NeverStop(), fork_server, callbacks, report_release),
             )
 
 
@@ -186,6 +188,7 @@ def resume(
     stop: Stop | None = None,
     fork_server: ForkServer | None = None,
     callbacks: Sequence[Callback] = (),
+    report_release: ReportRelease = ignore_release,
 ) -> Outcome:
     """Resume a run from the end of its journal. Return the stored outcome if it is already done.
 
@@ -219,7 +222,9 @@ def resume(
                 open_run(files, spec, started, journal, backup) as run,
             ):
                 return _run_to_outcome(
-                    run, None, RunHooks(open_pool, observers, stop or NeverStop(), fork_server, callbacks)
+                    run,
+                    None,
+                    RunHooks(open_pool, observers, stop or NeverStop(), fork_server, callbacks, report_release),
                 )
 
 
@@ -250,6 +255,7 @@ class RunHooks:
     stop: Stop
     fork_server: ForkServer | None
     callbacks: Sequence[Callback] = ()
+    report_release: ReportRelease = ignore_release
 
 
 def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome:
@@ -269,6 +275,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
         hooks.fork_server.name if hooks.fork_server else None, get_shared_memory_path(run.files.path)
     )
     with memory, RunOutput(run.files, serve_checkpoints(run)) as output, ExitStack() as workers:
+        release = partial(release_workers, workers, hooks.report_release, run.started)
         for notice in run.verb.notices(run.spec):
             _log.warning("training_warning", message=notice)
         try:
@@ -309,11 +316,12 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
                 write_model(run, ending, core.strategy, writer)
                 if tracker and (model := get_model_files(run.spec, run.files)):
                     tracker.send_model(model)
-                if run.spec.search is None:  # the results of a search include more models
-                    workers.close()
+                if run.spec.search is None or not run.spec.task:  # the results of a task's search include more models
+                    release("done")
                 preloader.wait()
                 write_table(run, ending, core.strategy)
-                write_results(run, ending, core.strategy, writer)
+                write_results(run, ending, core.strategy, writer, partial(release, "done"))
+                release("done")
                 end_journal(run.journal, _build_end_record(run, ending, core))
                 run.backup.is_ending = True
                 run.backup.request()
@@ -326,10 +334,13 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             ending = RunEnd("interrupted")
         except RunFailed as failed:
             executor.patience_s = AFTER_FAILURE_S
+            if not run.spec.task:
+                release("failed")
             preloader.wait()
             ending = finish_failed_run(run, core, failed, writer)
             if core is not None:  # otherwise the restore failed and the journal is unchanged
                 end_journal(run.journal, _build_end_record(run, ending, core, failed.reason))
+        release(ending.outcome)
     summary = statistics.summary if statistics else session_summary
     if resumed and not statistics:
         summary = _summarize_whole_run(run, ending, session_summary)

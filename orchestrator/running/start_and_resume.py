@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import chdir
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeAlias
@@ -23,6 +23,7 @@ from ripieno.orchestrator.running.external_program_launch import describe_comman
 from ripieno.orchestrator.running.multi_stage_run import resume_chain, run_chain
 from ripieno.orchestrator.running.stop_signal import NeverStop, Stop, StopBeforeRestart
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
 from ripieno.orchestrator.storage.private_working_directory import PrivateDirectory
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
@@ -63,7 +64,7 @@ def launch_run(
     engine = _Launcher(prestart, watch, callbacks)
     with export_on(prestart.address):
         if spec.then:
-            return run_chain(spec, do=engine.run_stage, name=name, fork_server=prestart.fork_server)
+            return run_chain(spec, do=partial(engine.run_stage, spec), name=name, fork_server=prestart.fork_server)
         return engine.start(spec, name)
 
 
@@ -96,7 +97,9 @@ def resume_run(
     engine = _Launcher(prestart, watch, callbacks)
     with export_on(prestart.address):
         if run.spec.then:
-            return resume_chain(folder, run.spec.resources, do=engine.run_stage, fork_server=prestart.fork_server)
+            return resume_chain(
+                folder, run.spec.resources, do=partial(engine.run_stage, run.spec), fork_server=prestart.fork_server
+            )
         return engine.resume(run.spec, folder)
 
 
@@ -130,11 +133,13 @@ class _Launcher:
     prestart: Prestart
     watch: RunWrapper
     callbacks: Sequence[Callback] = ()
+    has_next_stage: bool = False
 
-    def run_stage(self, spec: Spec, run: str, parent: str) -> Outcome:
-        """Start or resume one stage of a chain; implements `StageRunner`."""
+    def run_stage(self, chain: Spec, spec: Spec, run: str, parent: str) -> Outcome:
+        """Start or resume one stage of a chain; given `chain`, it is a `StageRunner`."""
         files = RunFolder(Path(spec.state).resolve() / run)
-        return self.resume(spec, files.path) if has_started(files) else self.start(spec, run, parent)
+        stage = replace(self, has_next_stage=run != list_stage_names(chain, parent)[-1])
+        return stage.resume(spec, files.path) if has_started(files) else stage.start(spec, run, parent)
 
     def start(self, spec: Spec, name: str | None, parent: str = "") -> Outcome:
         return self._run_observed(
@@ -146,7 +151,8 @@ class _Launcher:
 
     def _run_observed(self, spec: Spec, execute: Callable[..., Outcome]) -> Outcome:
         def run_engine(observers: Sequence[Observer], stop: Stop) -> Outcome:
-            with send_heartbeats(spec, stop) as (scaling, heartbeat, stop_signal):
+            heartbeats = send_heartbeats(spec, stop, has_next_stage=self.has_next_stage)
+            with heartbeats as (scaling, heartbeat, stop_signal, report_release):
                 if spec.command and not spec.schedule.requeue:
                     stop_signal = guard = StopBeforeRestart(stop_signal)
                     observers = [*observers, guard]
@@ -156,6 +162,7 @@ class _Launcher:
                     observers=[*observers, *heartbeat],
                     stop=stop_signal,
                     callbacks=self.callbacks,
+                    report_release=report_release,
                     fork_server=self.prestart.fork_server,
                 )
 

@@ -48,11 +48,11 @@ def export_on_worker(write: WriteFlavor, files: ModelFiles, folder: Path, logged
     from ripieno.orchestrator.workers.temporary_worker import CodeLocation, launch_single_worker, needs_worker
 
     spec = parse_stored(started.spec)
-    if not needs_worker(spec, address):
+    if not needs_worker(spec, address, uses_gpus=False):
         return False
     code = CodeLocation(started.folder, started.paths, started.hash_seed)
     try:
-        with launch_single_worker(spec, Prestart(address), code) as worker:
+        with launch_single_worker(spec, Prestart(address), code, uses_gpus=False) as worker:
             for ref, file in ((WEIGHTS, files.weights), (EXAMPLE, files.example)):
                 with file.open("rb") as opened, mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ) as content:
                     worker.folder.write(ref, [memoryview(content)])

@@ -8,6 +8,7 @@ import secrets
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, redirect_stderr, redirect_stdout, suppress
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -16,7 +17,18 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.cluster.launchers import READY_S, ClusterError, Member, RayLauncher, check_fits, has_other_hosts
+from ripieno.cluster.gpu_visibility import NO_GPUS
+from ripieno.cluster.launchers import (
+    READY_S,
+    ClusterError,
+    Member,
+    RayLauncher,
+    ResourceRequest,
+    check_fits,
+    has_other_hosts,
+    matches_labels,
+    read_cluster,
+)
 from ripieno.cluster.launchers.node_grant import get_grant_channel
 from ripieno.cluster.launchers.node_labels import NODE_ID
 from ripieno.cluster.shared_memory import SharedFolder
@@ -62,11 +74,11 @@ class CodeLocation(NamedTuple):
     hash_seed: str
 
 
-def needs_worker(spec: Spec, address: str | None) -> bool:
+def needs_worker(spec: Spec, address: str | None, *, uses_gpus: bool = True) -> bool:
     """Return whether the model belongs on a worker, because the run has GPUs, an image or other hosts."""
     if spec.served:
         return False
-    if spec.resources.per_worker.gpu or spec.environment.image:
+    if (uses_gpus and spec.resources.per_worker.gpu) or spec.environment.image:
         return True
     with suppress(ClusterError):  # reported by the capacity check
         return address is not None and has_other_hosts(address)
@@ -143,11 +155,15 @@ class SingleWorker:
 
 
 @contextmanager
-def launch_single_worker(spec: Spec, cluster: Prestart, code: CodeLocation | None = None) -> Iterator[SingleWorker]:
+def launch_single_worker(
+    spec: Spec, cluster: Prestart, code: CodeLocation | None = None, *, uses_gpus: bool = True
+) -> Iterator[SingleWorker]:
     """Reserve what one of the spec's workers has on a host, and start a worker there.
 
     Args:
         code: Default: this process's folders and hash seed.
+        uses_gpus: If False, a GPU run's worker gets no GPU. Under a controller it then reserves nothing, because the
+            run's slots may belong to the next run.
 
     Raises:
         NoPlace: The cluster is unreachable, too small or busy, or the worker did not start.
@@ -158,7 +174,10 @@ def launch_single_worker(spec: Spec, cluster: Prestart, code: CodeLocation | Non
     if channel is not None and channel.grant.nodes and channel.grant.count_per_bundle(needs):
         needs = needs._replace(labels={NODE_ID: channel.grant.nodes[0]})
     assigned = NODES_VARIABLE in os.environ
+    omits_gpus = bool(needs.gpu) and not uses_gpus
     try:
+        if omits_gpus:
+            needs = _request_only_node(needs, cluster.address) if assigned else needs._replace(gpu=0.0)
         if not assigned:
             check_fits(cluster.address, [needs])
         cluster.wait()
@@ -180,6 +199,8 @@ def launch_single_worker(spec: Spec, cluster: Prestart, code: CodeLocation | Non
         settings = WorkerSettings(pool.endpoint, f"{WORKER}-0", training=task)
         env = build_worker_environment(spec, code.hash_seed)
         member = Member(settings.name, f"{__name__}:serve", settings.to_json(), needs, env, restarts=0)
+        if omits_gpus:
+            member = replace(member, environment={**env, **NO_GPUS}, borrows=assigned)
         try:
             pool.set_members([*active_loan.get().apply([member])])
         except ClusterError as error:
@@ -193,6 +214,21 @@ def launch_single_worker(spec: Spec, cluster: Prestart, code: CodeLocation | Non
             timeout.node_ids = [needs.labels[NODE_ID]] if NODE_ID in needs.labels else []
             raise timeout
         yield SingleWorker(pool, folder, labels.get(DEVICE, ""), pool.locate(settings.name))
+
+
+def _request_only_node(needs: ResourceRequest, address: str | None) -> ResourceRequest:
+    """Return an empty request for a node that suits such a worker, preferably one of the run's own.
+
+    Raises:
+        NoPlace, ClusterError: There is no such node, or the cluster is unreachable.
+    """
+    nodes = read_cluster(address).nodes if address else ()
+    matching = [node for node in nodes if matches_labels(node.total.labels, needs.labels)]
+    suitable = [node.id for node in matching if needs.count_places(node.total)]
+    if not suitable:
+        raise NoPlace(f"no node has {needs}.")
+    granted = channel.grant.nodes if (channel := get_grant_channel()) else ()
+    return ResourceRequest(0.0, labels={NODE_ID: max(suitable, key=granted.__contains__)})
 
 
 def serve(argument: str) -> None:

@@ -55,8 +55,8 @@ class Script:
     def attach(self, spec, folder="/runs/a"):
         return self._connection.attach(pb.AttachRequest(spec=json.dumps(spec).encode(), folder=folder))
 
-    def beat(self, run):
-        return self._connection.beat(pb.AttachedProgress(run=run))
+    def beat(self, run, **fields):
+        return self._connection.beat(pb.AttachedProgress(run=run, **fields))
 
 
 @pytest.mark.parametrize(

@@ -315,7 +315,7 @@ def test_an_engine_follows_directives_despite_controller_failures(
     spec = spec.model_copy(update={"state": str(controlled.queue.state)})
     folder = make(controlled.queue.state, "a", started_s=0.0)
     save_identity(folder, spec.tracking_uri(controlled.queue.state), "its id", until_s=2.0)
-    with send_heartbeats(spec, NeverStop()) as (scaling, observers, stop):
+    with send_heartbeats(spec, NeverStop()) as (scaling, observers, stop, _):
         scaling(started("a"), spec, has.append)
         for observer in observers:
             observer.observe(EventBatch(5.0, ()), Actions(rows=[Row(1, {"loss": 0.5})]))
@@ -353,6 +353,6 @@ def test_a_chain_reports_the_progress_of_its_current_stage(
     monkeypatch.setenv(ENGINE_VARIABLE, str(controlled.queue.folder / FILE))
     controlled.client.submit(DIGITS, name="a")
     spec = Spec.model_validate(DIGITS)
-    with send_heartbeats(spec, NeverStop()) as (scaling, _, _):
+    with send_heartbeats(spec, NeverStop()) as (scaling, *_):
         scaling(started("a.1-train")._replace(parent="a"), spec, lambda workers: None)
         wait_until(lambda: controlled.client.run("a").unit == "epochs")

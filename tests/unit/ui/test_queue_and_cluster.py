@@ -114,7 +114,7 @@ def test_a_node_shows_the_gpus_of_connected_workers(team, monkeypatch, tmp_path)
     team.submit("a", "ann", 2, "GPU")
     monkeypatch.setenv(ENGINE_VARIABLE, str(team.queue.folder / FILE))
     events = [Joined(f"worker-{gpu}", labels={HOST: socket.gethostname(), GPUS: gpu}) for gpu in "013"]
-    with send_heartbeats(spec := digits_spec(tmp_path), NeverStop()) as (scaling, observers, _):
+    with send_heartbeats(spec := digits_spec(tmp_path), NeverStop()) as (scaling, observers, *_):
         for observer in observers:
             observer.observe(EventBatch(0.0, (*events, Left("worker-0", Cause.LOST_WORKER))), Actions())
         scaling(Started("a", {}, "", "", {}, 0, ""), spec, lambda workers: None)

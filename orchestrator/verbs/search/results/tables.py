@@ -133,6 +133,7 @@ def _save_kept_models(finished: FinishedRun, best: Sequence[KeptTrial], objectiv
     ]
     for trial, file in zip(best, written, strict=True):
         finished.save_model(finished.values.get(trial.weights), trial.arguments, file)
+    finished.release_workers()
     storage = store_as_residuals(written, search.residuals.share) if search.residuals and len(written) > 1 else ()
     models = [
         ModelFiles(file, finished.spec.task, read_model_arguments(file), files.example) if file.exists() else None
