@@ -32,11 +32,16 @@ if __name__ == "__main__":
     wait_for_end()
 """
 CALLBACK = """
-import ripieno, script
+import os, ripieno, script, time
 
 class Recorder(ripieno.Callback):
     def on_evaluation(self, run, metrics):
         script.record("callback")
+
+class SlowUpload(ripieno.Callback):
+    def on_end(self, run, status, metrics):
+        while not os.path.exists("saved"):
+            time.sleep(0.1)
 """
 
 
@@ -100,3 +105,15 @@ def test_trials_see_their_reserved_gpus_and_callbacks_see_none(client, folder, g
     assert finish(client, folder, f"search-{gpus}").count("gpus_hidden") == 1 - gpus
     assert (folder / "trial").read_text() == visible
     assert (folder / "callback").read_text() == ""
+
+
+def test_the_only_gpu_serves_the_next_run_while_results_are_saved(client, folder):
+    search = {"objective": "script:score", "metric": "loss", "method": "grid", "space": {"x": {"choice": [0, 1]}}}
+    try:
+        submit("saving", 1, search={**search, "workers": 1}, callbacks=["recording:SlowUpload"])
+        submit("following", 1, command=["true"])
+        finish(client, folder, "following")
+        assert client.run("saving").status == "running"
+    finally:
+        (folder / "saved").touch()
+    finish(client, folder, "saving")

@@ -4,13 +4,16 @@ import os
 from functools import partial
 
 import pytest
+import ray
 
+from ripieno.cluster.launchers import connect_to_ray
 from ripieno.orchestrator.core.event_and_action_types import Cause
 from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers import temporary_worker
 from ripieno.orchestrator.workers.ray_prestart import Prestart
+from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE
 from ripieno.orchestrator.workers.temporary_worker import launch_single_worker
 from tests.support.fork_server import get_fork_server
 
@@ -58,3 +61,22 @@ def test_a_worker_that_cannot_fit_is_not_awaited():
     spec = Spec.model_validate({**SPEC, "resources": {"per_worker": {"gpu": 64}}})
     with pytest.raises(NoPlace), launch_single_worker(spec, Prestart(None)):
         pass
+
+
+def read_visible(folder) -> str:
+    return os.environ["CUDA_VISIBLE_DEVICES"]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("has_controller", [True, False])
+def test_an_export_starts_while_the_next_run_holds_the_gpu(monkeypatch, has_controller):
+    spec = Spec.model_validate({**SPEC, "resources": {"per_worker": {"gpu": 1}}})
+    monkeypatch.setenv("RAY_OVERRIDE_RESOURCES", '{"GPU": 1}')
+    if has_controller:
+        monkeypatch.setenv(NODES_VARIABLE, "{}")
+    with connect_to_ray(None, cpus=1 if has_controller else 2):
+        assert ray.util.placement_group([{"CPU": 1, "GPU": 1}]).wait(60)
+        cluster = Prestart(ray.get_runtime_context().gcs_address)
+        cluster.fork_server = get_fork_server()
+        with launch_single_worker(spec, cluster, uses_gpus=False) as worker:
+            assert worker.call(read_visible) == ""
