@@ -39,7 +39,7 @@ BENCHMARKS = {
     "step_hooks": "the time that an empty hook, one that uses the model, and `sparse` add to a step",
     "step_overhead": "step time beyond the forward and backward passes, against DDP over gloo; --part tasks or scripts",
     "scheduler": "Pollux and Philly workloads under each scheduling policy, and decision time; --part NAME",
-    "start_up": "time to the first round and to the end of a ten-round run, against Ray Train; or --part code",
+    "start_up": "time to the first round and to the end of a ten-round run, against Ray Train; --part code or backlog",
     "goodput": "goodput and time to a target loss under failures, against Ray Train; or --part saves",
     "method_accuracy": "small accuracy studies of individual methods, on digits and Fashion-MNIST; --part NAME",
     "tracking": "rounds/s with and without tracking, with a real MLflow server on the same machine; or --part lag",

@@ -30,8 +30,8 @@ class Cluster(NamedTuple):
 
 
 @contextmanager
-def start_cluster(cpus: int = CPUS) -> Iterator[Cluster]:
-    """Start the cluster, and end all its processes on exit."""
+def start_cluster(cpus: int = CPUS, gpus: int = 0) -> Iterator[Cluster]:
+    """Start the cluster, and end all its processes on exit. Its GPUs are only declared to Ray."""
     with TemporaryDirectory(dir="/tmp", prefix="su-", ignore_cleanup_errors=True) as folder, ExitStack() as stack:
         with socket.create_server(("", 0)) as free:
             port = free.getsockname()[1]
@@ -44,6 +44,7 @@ def start_cluster(cpus: int = CPUS) -> Iterator[Cluster]:
         }
         head = [str(Path(sys.executable).parent / "ray"), "start", "--head", "--block", f"--port={port}"]
         head += [f"--num-cpus={cpus}", "--include-dashboard=false", "--object-store-memory=104857600"]
+        head += [f"--num-gpus={gpus}"] if gpus else []
         _start([*head, f"--temp-dir={folder}/h", "--disable-usage-stats"], environment, stack)
         _wait_until_ready(environment["RAY_ADDRESS"])
         state = Path(folder) / "runs"
