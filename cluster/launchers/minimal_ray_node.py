@@ -1,4 +1,4 @@
-"""A single-node Ray instance without the dashboard, autoscaler and runtime environment agent.
+"""A single-node Ray instance without the dashboard, the autoscaler and, by default, the runtime environment agent.
 
 Those cost 6 CPU-seconds and the raylet waits for most of them. Without them Ray starts four times faster.
 This relies on Ray's internals; if they differ, `ray_connection` falls back to plain `ray.init`.
@@ -6,6 +6,9 @@ This relies on Ray's internals; if they differ, `ray_connection` falls back to p
 
 from __future__ import annotations
 
+import socket
+import sys
+import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -29,6 +32,9 @@ IDLE_WORKER_S = 600
 CONFIG = {"prestart_worker_first_driver": False}
 """Disables Ray's own prestart, during which `ray.init` holds the GIL and blocks all threads."""
 
+AGENT_CONFIG = {"agent_register_timeout_ms": 2**31 - 1}
+"""Lets a task with a runtime environment wait for a slow agent. The raylet still exits if the agent does."""
+
 NO_WEB_SERVER = ImportError("no agent needs a web server")
 """Stands in for Ray's check for dashboard dependencies, which spends half a second importing a web server."""
 
@@ -50,18 +56,50 @@ class BareNode(node.Node):  # type: ignore[misc]  # Ray has no types
 
     def start_raylet(self, *args: Any, **kwargs: Any) -> None:
         """Start the raylet without its agents."""
-        self._ray_params.setup_worker_path = str(Path(__file__).with_name("ray_worker_setup.py"))
-        for name in ABSENT if hasattr(_core, "persist_port") else ():  # an older raylet does not wait for them
-            _core.persist_port(self._session_dir, self._node_id, getattr(_core, f"{name}_PORT_NAME"), -1)
-        idle = patch.object(services, "_build_python_executable_command_memory_profileable", lambda *_, **__: IDLE)
+        ports = dict.fromkeys(ABSENT, -1) | self.prepare_runtime_environments()
+        for name, port in (
+            ports.items() if hasattr(_core, "persist_port") else ()
+        ):  # an older raylet does not wait for them
+            _core.persist_port(self._session_dir, self._node_id, getattr(_core, f"{name}_PORT_NAME"), port)
+        idle = patch.object(services, "_build_python_executable_command_memory_profileable", self.make_agent_command)
         with idle, patch.object(utils, "get_dashboard_dependency_error", lambda: NO_WEB_SERVER):
             super().start_raylet(*args, **kwargs)
 
+    def prepare_runtime_environments(self) -> dict[str, int]:
+        """Do without them. Return the ports of the agents that run."""
+        self._ray_params.setup_worker_path = str(Path(__file__).with_name("ray_worker_setup.py"))
+        return {}
+
+    def make_agent_command(self, component: str, *_: Any, **__: Any) -> list[str]:
+        """Return the words before an agent's script."""
+        return IDLE
+
+
+class TaskNode(BareNode):
+    """A node for users' Ray tasks. It has the runtime environment agent, but does not wait for it.
+
+    A raylet aborts unless its agents report their ports within 15 s, which they miss on a busy machine.
+    """
+
+    def prepare_runtime_environments(self) -> dict[str, int]:
+        if self._ray_params.runtime_env_agent_port:  # an older Ray has chosen it
+            return {}
+        self._port_holder = socket.socket()  # it never listens, so the agent can bind the port too
+        weakref.finalize(self, self._port_holder.close)
+        self._port_holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._port_holder.bind((self.node_ip_address, 0))
+        _, port = self._port_holder.getsockname()
+        self._ray_params.runtime_env_agent_port = port
+        return {"RUNTIME_ENV_AGENT": port}
+
+    def make_agent_command(self, component: str, *_: Any, **__: Any) -> list[str]:
+        return [sys.executable, "-u"] if component == ray_constants.PROCESS_TYPE_RUNTIME_ENV_AGENT else IDLE
+
 
 @contextmanager
-def bare_nodes() -> Iterator[None]:
-    """Make `ray.init` start a `BareNode` inside this context."""
-    with patch.object(node, "Node", BareNode):
+def bare_nodes(*, runs_user_tasks: bool = False) -> Iterator[None]:
+    """Make `ray.init` start a `BareNode` or a `TaskNode` inside this context."""
+    with patch.object(node, "Node", TaskNode if runs_user_tasks else BareNode):
         yield
 
 

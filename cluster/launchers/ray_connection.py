@@ -91,7 +91,7 @@ def connect_to_ray(
             os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
             # it warns that token authentication is on
             logging.getLogger("ray._private.authentication").setLevel(logging.ERROR)
-            stack.enter_context(_start_private_instance(cpus, actors, is_bare=not runs_user_tasks))
+            stack.enter_context(_start_private_instance(cpus, actors, runs_user_tasks=runs_user_tasks))
         else:
             if address != "auto":
                 require_head(address)
@@ -107,7 +107,7 @@ def _defer_job_setup() -> dict[str, Any]:
 
 
 @contextmanager
-def _start_private_instance(cpus: int, actors: int, *, is_bare: bool = True) -> Iterator[None]:
+def _start_private_instance(cpus: int, actors: int, *, runs_user_tasks: bool = False) -> Iterator[None]:
     """Start a private instance, retrying on failure. The last attempt uses plain `ray.init`. Raises StartFailed."""
     for left in reversed(range(ATTEMPTS)):
         with ExitStack() as stack:
@@ -117,11 +117,11 @@ def _start_private_instance(cpus: int, actors: int, *, is_bare: bool = True) -> 
                 "_temp_dir": stack.enter_context(_make_private_folder()),
                 **LOCAL_OPTIONS,
             }
-            if not is_bare:
+            if runs_user_tasks:
                 del options["object_store_memory"]
             try:
-                if left and is_bare:
-                    _start_bare_node(actors, options)
+                if left:
+                    _start_bare_node(actors, options, runs_user_tasks=runs_user_tasks)
                 else:
                     _init(NEW_INSTANCE, **options)
             except StartFailed:
@@ -132,15 +132,15 @@ def _start_private_instance(cpus: int, actors: int, *, is_bare: bool = True) -> 
             return
 
 
-def _start_bare_node(actors: int, options: Mapping[str, Any]) -> None:
+def _start_bare_node(actors: int, options: Mapping[str, Any], *, runs_user_tasks: bool) -> None:
     """Start a `BareNode`, or a plain node if this Ray version has different internals. Raises StartFailed."""
     try:
-        from ripieno.cluster.launchers.minimal_ray_node import CONFIG, bare_nodes, prestart_actors
+        from ripieno.cluster.launchers.minimal_ray_node import AGENT_CONFIG, CONFIG, bare_nodes, prestart_actors
     except (ImportError, AttributeError):
         _init(NEW_INSTANCE, **options)
         return
-    with bare_nodes():
-        _init(NEW_INSTANCE, _system_config=dict(CONFIG), **options)  # Ray adds to the dict
+    with bare_nodes(runs_user_tasks=runs_user_tasks):
+        _init(NEW_INSTANCE, _system_config=CONFIG | AGENT_CONFIG, **options)  # Ray adds to the dict
     if actors:
         with suppress(Exception):  # only an optimization
             prestart_actors(actors)
