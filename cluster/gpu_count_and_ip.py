@@ -17,7 +17,7 @@ def count_local_gpus() -> int:
     As for Ray, a number in RAY_OVERRIDE_RESOURCES replaces that of the installed GPUs.
     """
     count = json.loads(os.environ.get("RAY_OVERRIDE_RESOURCES") or "{}").get("GPU")
-    count = _count_installed_gpus() if count is None else int(count)
+    count = count_installed_gpus() if count is None else int(count)
     if (visible := read_visible_gpus()) is None:
         return count
 
@@ -28,7 +28,7 @@ def count_local_gpus() -> int:
     return min(count, len(set(takewhile(is_valid, visible))))
 
 
-def _count_installed_gpus() -> int:
+def count_installed_gpus() -> int:
     """Count device files, because querying the driver takes seconds. WSL has one file for all GPUs."""
     if Path("/dev/dxg").exists():
         with suppress(OSError, subprocess.SubprocessError):

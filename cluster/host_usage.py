@@ -62,22 +62,25 @@ class HostSampler:
 
 def _sample_gpus() -> Sequence[GpuUsage]:
     """Sample the visible GPUs. One that NVML cannot read, such as a MIG instance, is left out."""
-    if (nvml := _load_nvml()) is None:
+    if (nvml := load_nvml()) is None:
         return ()
     samples = []
     for gpu in read_visible_gpus() or ():
         with suppress(nvml.NVMLError):
-            handle = (
-                nvml.nvmlDeviceGetHandleByIndex(int(gpu)) if gpu.isdecimal() else nvml.nvmlDeviceGetHandleByUUID(gpu)
-            )
+            handle = find_gpu_handle(nvml, gpu)
             memory = nvml.nvmlDeviceGetMemoryInfo(handle)
             busy_percent = nvml.nvmlDeviceGetUtilizationRates(handle).gpu
             samples.append(GpuUsage(gpu, busy_percent, memory.used, 100 * memory.used / max(1, memory.total)))
     return samples
 
 
+def find_gpu_handle(nvml: Any, gpu: str) -> Any:
+    """Return NVML's handle for an index or a UUID. Raises NVMLError."""
+    return nvml.nvmlDeviceGetHandleByIndex(int(gpu)) if gpu.isdecimal() else nvml.nvmlDeviceGetHandleByUUID(gpu)
+
+
 @cache
-def _load_nvml() -> Any:
+def load_nvml() -> Any:
     """Return NVIDIA's bindings, or None without them or without a driver."""
     with suppress(ImportError):
         import pynvml

@@ -373,8 +373,15 @@ class ReadLogResponse(_message.Message):
     def __init__(self, text: _Optional[bytes] = ..., run: _Optional[_Union[RunInfo, _Mapping]] = ...) -> None: ...
 
 class Progress(_message.Message):
-    __slots__ = ("run", "done", "total", "unit", "present", "workers", "frame", "doubled_speed", "unrecorded_s", "gpu_ids", "grant_serial", "wanted_workers", "busy_nodes", "extent", "unsaved_s", "longest_unsaved_s", "save_s", "work_outcome", "attempts", "moves", "node_speeds", "alerts", "idle_gpu_s")
+    __slots__ = ("run", "done", "total", "unit", "present", "workers", "frame", "doubled_speed", "unrecorded_s", "gpu_ids", "grant_serial", "wanted_workers", "busy_nodes", "extent", "unsaved_s", "longest_unsaved_s", "save_s", "work_outcome", "awaited_checks", "attempts", "moves", "node_speeds", "alerts", "idle_gpu_s")
     class GpuIdsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class AwaitedChecksEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -406,6 +413,7 @@ class Progress(_message.Message):
     LONGEST_UNSAVED_S_FIELD_NUMBER: _ClassVar[int]
     SAVE_S_FIELD_NUMBER: _ClassVar[int]
     WORK_OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    AWAITED_CHECKS_FIELD_NUMBER: _ClassVar[int]
     ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
     MOVES_FIELD_NUMBER: _ClassVar[int]
     NODE_SPEEDS_FIELD_NUMBER: _ClassVar[int]
@@ -429,12 +437,13 @@ class Progress(_message.Message):
     longest_unsaved_s: float
     save_s: float
     work_outcome: str
+    awaited_checks: _containers.ScalarMap[str, str]
     attempts: _containers.RepeatedCompositeFieldContainer[NodeAttempt]
     moves: _containers.RepeatedCompositeFieldContainer[MoveRequest]
     node_speeds: _containers.ScalarMap[str, float]
     alerts: _containers.RepeatedScalarFieldContainer[str]
     idle_gpu_s: float
-    def __init__(self, run: _Optional[str] = ..., done: _Optional[float] = ..., total: _Optional[float] = ..., unit: _Optional[str] = ..., present: _Optional[int] = ..., workers: _Optional[int] = ..., frame: _Optional[bytes] = ..., doubled_speed: _Optional[float] = ..., unrecorded_s: _Optional[float] = ..., gpu_ids: _Optional[_Mapping[str, str]] = ..., grant_serial: _Optional[int] = ..., wanted_workers: _Optional[int] = ..., busy_nodes: _Optional[_Iterable[str]] = ..., extent: _Optional[str] = ..., unsaved_s: _Optional[float] = ..., longest_unsaved_s: _Optional[float] = ..., save_s: _Optional[float] = ..., work_outcome: _Optional[str] = ..., attempts: _Optional[_Iterable[_Union[NodeAttempt, _Mapping]]] = ..., moves: _Optional[_Iterable[_Union[MoveRequest, _Mapping]]] = ..., node_speeds: _Optional[_Mapping[str, float]] = ..., alerts: _Optional[_Iterable[str]] = ..., idle_gpu_s: _Optional[float] = ...) -> None: ...
+    def __init__(self, run: _Optional[str] = ..., done: _Optional[float] = ..., total: _Optional[float] = ..., unit: _Optional[str] = ..., present: _Optional[int] = ..., workers: _Optional[int] = ..., frame: _Optional[bytes] = ..., doubled_speed: _Optional[float] = ..., unrecorded_s: _Optional[float] = ..., gpu_ids: _Optional[_Mapping[str, str]] = ..., grant_serial: _Optional[int] = ..., wanted_workers: _Optional[int] = ..., busy_nodes: _Optional[_Iterable[str]] = ..., extent: _Optional[str] = ..., unsaved_s: _Optional[float] = ..., longest_unsaved_s: _Optional[float] = ..., save_s: _Optional[float] = ..., work_outcome: _Optional[str] = ..., awaited_checks: _Optional[_Mapping[str, str]] = ..., attempts: _Optional[_Iterable[_Union[NodeAttempt, _Mapping]]] = ..., moves: _Optional[_Iterable[_Union[MoveRequest, _Mapping]]] = ..., node_speeds: _Optional[_Mapping[str, float]] = ..., alerts: _Optional[_Iterable[str]] = ..., idle_gpu_s: _Optional[float] = ...) -> None: ...
 
 class NodeAttempt(_message.Message):
     __slots__ = ("outcome", "work", "node_id", "gpus", "message")
@@ -461,8 +470,15 @@ class MoveRequest(_message.Message):
     def __init__(self, node_id: _Optional[str] = ..., cause: _Optional[str] = ..., is_aggregator: _Optional[bool] = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
-    __slots__ = ("workers", "stop", "grant", "suspend", "tags")
+    __slots__ = ("workers", "stop", "grant", "suspend", "tags", "check_failures")
     class TagsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class CheckFailuresEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -474,12 +490,14 @@ class HeartbeatResponse(_message.Message):
     GRANT_FIELD_NUMBER: _ClassVar[int]
     SUSPEND_FIELD_NUMBER: _ClassVar[int]
     TAGS_FIELD_NUMBER: _ClassVar[int]
+    CHECK_FAILURES_FIELD_NUMBER: _ClassVar[int]
     workers: int
     stop: bool
     grant: str
     suspend: bool
     tags: _containers.ScalarMap[str, str]
-    def __init__(self, workers: _Optional[int] = ..., stop: _Optional[bool] = ..., grant: _Optional[str] = ..., suspend: _Optional[bool] = ..., tags: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    check_failures: _containers.ScalarMap[str, str]
+    def __init__(self, workers: _Optional[int] = ..., stop: _Optional[bool] = ..., grant: _Optional[str] = ..., suspend: _Optional[bool] = ..., tags: _Optional[_Mapping[str, str]] = ..., check_failures: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class AttachRequest(_message.Message):
     __slots__ = ("spec", "key", "session", "folder", "job", "node_ids")
@@ -534,8 +552,15 @@ class AttachedProgress(_message.Message):
     def __init__(self, run: _Optional[str] = ..., session: _Optional[str] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., holds_nothing: _Optional[bool] = ..., has_ended: _Optional[bool] = ..., failure: _Optional[str] = ...) -> None: ...
 
 class AttachedOrder(_message.Message):
-    __slots__ = ("status", "wish", "why", "workers", "grant", "tags")
+    __slots__ = ("status", "wish", "why", "workers", "grant", "tags", "check_failures")
     class TagsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class CheckFailuresEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -548,13 +573,15 @@ class AttachedOrder(_message.Message):
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     GRANT_FIELD_NUMBER: _ClassVar[int]
     TAGS_FIELD_NUMBER: _ClassVar[int]
+    CHECK_FAILURES_FIELD_NUMBER: _ClassVar[int]
     status: str
     wish: str
     why: str
     workers: int
     grant: str
     tags: _containers.ScalarMap[str, str]
-    def __init__(self, status: _Optional[str] = ..., wish: _Optional[str] = ..., why: _Optional[str] = ..., workers: _Optional[int] = ..., grant: _Optional[str] = ..., tags: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    check_failures: _containers.ScalarMap[str, str]
+    def __init__(self, status: _Optional[str] = ..., wish: _Optional[str] = ..., why: _Optional[str] = ..., workers: _Optional[int] = ..., grant: _Optional[str] = ..., tags: _Optional[_Mapping[str, str]] = ..., check_failures: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class ListChangesRequest(_message.Message):
     __slots__ = ("since_s", "offset")

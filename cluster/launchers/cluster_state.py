@@ -7,6 +7,9 @@ from typing import Literal, NamedTuple
 
 from ripieno.cluster.launchers.launcher_interface import GB, ResourceRequest
 
+PLANNED_DEATHS = (1, 3, 4)
+"""Ray's reasons EXPECTED_TERMINATION, AUTOSCALER_DRAIN_PREEMPTED and AUTOSCALER_DRAIN_IDLE."""
+
 
 class NodeState(NamedTuple):
     """A node that accepts work.
@@ -39,6 +42,7 @@ class ClusterState(NamedTuple):
         starting: The types of the nodes that are starting.
         infeasible: IDs of the placement groups for which the autoscaler can add no nodes now.
         launch_error: The cloud's reason for not starting a node, or "".
+        lost: IDs of the nodes that have died without a drain or a shutdown. Set if the query names an owner.
     """
 
     nodes: Sequence[NodeState]
@@ -47,6 +51,7 @@ class ClusterState(NamedTuple):
     infeasible: Set[str] = frozenset()
     launch_error: str = ""
     has_draining_nodes: bool = False
+    lost: Set[str] = frozenset()
 
 
 def parse_resources(amounts: Mapping[str, float], labels: Mapping[str, str] = {}) -> ResourceRequest:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from ripieno.cluster.forkserver import ChildEnded, ForkServerUnavailable
+from ripieno.cluster.gpu_probe import ProbeResult
 from ripieno.cluster.launchers.errors import EngineUnreachable
 from ripieno.cluster.pickled_messages import accept_other_releases
 
@@ -157,6 +158,14 @@ class Launcher(Protocol):
 
         Returns:
             False if nothing was done, because no other node could ever take the member.
+        """
+
+    def probe(self, member: str, share: Sequence[int] = (), *, memory_only: bool = False) -> ProbeResult:
+        """Probe a running member's GPUs, and wait for the result. Thread-safe.
+
+        Args:
+            share: Indexes into its GPUs, to probe only those.
+            memory_only: Only find the occupied GPUs, which starts no process.
         """
 
     def get_node_id(self, member: str) -> str:

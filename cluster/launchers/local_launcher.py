@@ -11,6 +11,7 @@ from threading import Event, Lock, Thread
 import structlog
 
 from ripieno.cluster.forkserver import Child, ChildEnded, ForkServer, ForkServerUnavailable
+from ripieno.cluster.gpu_probe import ProbeResult
 from ripieno.cluster.launchers.launcher_interface import Member, RestartPolicy, Watcher, describe_exit
 from ripieno.cluster.launchers.process_forking import fork_member, fork_peer_host
 
@@ -95,6 +96,9 @@ class LocalProcesses:
 
     def relocate(self, member: str) -> bool:
         return False
+
+    def probe(self, member: str, share: Sequence[int] = (), *, memory_only: bool = False) -> ProbeResult:
+        return ProbeResult()  # it assigns no GPUs
 
     def get_node_id(self, member: str) -> str:
         return ""

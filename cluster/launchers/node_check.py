@@ -1,26 +1,29 @@
-"""Runs an operator's check command on a node.
+"""A controller's checks of its nodes: the operator's command and the GPU probe.
 
 A task on a node needs a Ray driver, which Ray terminates when the head dies. So a child process is that driver. It
-reads the check from its arguments, and prints the result as JSON.
+reads a batch of requests from its input, and prints each report as a line of JSON when it arrives.
 """
 
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 import sys
-from concurrent.futures import Future
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 from contextlib import suppress
 from importlib import import_module
 from tempfile import TemporaryFile
-from threading import Thread
-from typing import NamedTuple
+from threading import Thread, Timer
+from typing import Any, NamedTuple
 
 import msgspec
 
+from ripieno.cluster.check_processes import CheckResult, find_last_line, run_check
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
-from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
+from ripieno.cluster.gpu_probe import PROBE_S, find_occupied_gpus, has_gpu_devices, probe_gpus
+from ripieno.cluster.gpu_visibility import NO_GPUS, read_visible_gpus
+from ripieno.cluster.launchers.node_labels import NODE_ID
 
 NODE_VARIABLE = "RIPIENO_NODE"
 MODULE = "ripieno.cluster.launchers.node_check"
@@ -28,100 +31,174 @@ MODULE = "ripieno.cluster.launchers.node_check"
 START_S = 90.0
 """Time to join the cluster and to start a process on the node."""
 
-TAIL_BYTES = 4096
-NOT_RUNNABLE = (126, 127)  # the shell's exit codes
+RESERVE_S = 3
+"""Time in which Ray grants free GPUs."""
 
 
-class CheckResult(NamedTuple):
-    """Why a check failed, or why it had no result. Both are "" if it passed."""
+class CheckRequest(NamedTuple):
+    """A node to check.
 
-    failure: str = ""
-    problem: str = ""
+    Attributes:
+        has_gpus: Ray lists GPUs on it, so it is probed.
+        free_gpus: The number of GPUs to reserve and compute on. With 0, the probe only starts the driver.
+        occupied: The GPUs that were occupied at the last check. Their memory is read again.
+        is_memory_only: Nothing else is checked.
+    """
+
+    name: str
+    node_id: str
+    has_gpus: bool = False
+    free_gpus: int = 0
+    occupied: Sequence[str] = ()
+    is_memory_only: bool = False
+
+
+class NodeReport(NamedTuple):
+    """The results of the operator's command and of the GPU probe, and the IDs of the occupied GPUs."""
+
+    command: CheckResult = CheckResult()
+    probe: CheckResult = CheckResult()
+    occupied: Sequence[str] = ()
 
 
 class NodeCheck(NamedTuple):
-    """A shell command that exits with 0 on a healthy node."""
+    """The checks of a node. `command` is a shell command that exits with 0 on a healthy one, or ""."""
 
-    command: str
-    timeout_s: float
+    command: str = ""
+    timeout_s: float = 0.0
 
-    def start(self, address: str | None, name: str, node_id: str) -> Future[CheckResult]:
-        """Start the check on a node of the cluster at `address`, or on this machine. The result is never an error."""
-        result = Future[CheckResult]()
+    def start(self, address: str | None, requests: Sequence[CheckRequest]) -> list[Future[NodeReport]]:
+        """Start checking nodes of the cluster at `address`, or this machine. No result is an error."""
+        reports = [Future[NodeReport]() for _ in requests]
 
         def run() -> None:
             try:
-                result.set_result(self.run_here(name) if address is None else self._run_on(address, name, node_id))
+                if address is None:
+                    reports[0].set_result(self._check_node(requests[0], _call_here))
+                else:
+                    self._run_driver(address, requests, reports)
             except Exception as error:
-                result.set_result(CheckResult(problem=f"the check could not be started: {_shorten(str(error))}"))
+                for report in reports:
+                    if not report.done():
+                        report.set_result(_make_empty_report(error))
 
         Thread(target=run, name="node check", daemon=True).start()
-        return result
+        return reports
 
     def run_here(self, name: str) -> CheckResult:
-        """Run the check on this machine, where it sees all GPUs. Raises OSError."""
-        environment = {**os.environ, NODE_VARIABLE: name}
-        if not environment.get("CUDA_VISIBLE_DEVICES"):  # Ray may hide the GPUs from a task that reserves none
-            environment.pop("CUDA_VISIBLE_DEVICES", None)
-        with TemporaryFile() as output:
-            process = subprocess.Popen(
-                ["sh", "-c", self.command],
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                env=environment,
-                start_new_session=True,
-            )
-            try:
-                code = process.wait(self.timeout_s)
-            except subprocess.TimeoutExpired:
-                with suppress(ProcessLookupError, subprocess.TimeoutExpired):  # a hung driver can outlast SIGKILL
-                    os.killpg(process.pid, signal.SIGKILL)
-                    process.wait(5)
-                return CheckResult(problem=f"the check did not end within {self.timeout_s:g} s and was killed")
-            output.seek(max(0, output.seek(0, os.SEEK_END) - TAIL_BYTES))
-            last_line = _shorten(output.read().decode(errors="replace"))
-        if code in NOT_RUNNABLE:
-            return CheckResult(problem=f"the check could not be started: {last_line}")
-        return CheckResult(f"the check exited with {code}: {last_line or 'no output'}" if code else "")
+        """Run the operator's command on this machine, where it sees all GPUs. Released controllers call this too."""
+        environment = {**_read_node_environment(), NODE_VARIABLE: name}
+        return run_check("the check", ["sh", "-c", self.command], environment, self.timeout_s)
 
-    def _run_on(self, address: str, name: str, node_id: str) -> CheckResult:
-        command = make_python_command(MODULE, address, name, node_id, msgspec.json.encode(self).decode())
+    def _check_node(self, request: CheckRequest, call: Callable[[Callable[[], Any], int], Any]) -> NodeReport:
+        """Check a node. `call` runs a function there, with a number of GPUs. It raises TimeoutError without them."""
+        report: NodeReport
+        report, is_probed = call(lambda: self._inspect_here(request), 0)
+        if not is_probed:
+            return report
         try:
-            ended = subprocess.run(
-                command,
-                stdin=subprocess.DEVNULL,
-                capture_output=True,
-                env={**os.environ, **make_pythonpath_env()},
-                timeout=START_S + self.timeout_s,
-                check=False,
-            )
-        except subprocess.TimeoutExpired:
-            raise OSError("the node did not answer") from None
-        if not ended.stdout:
-            raise OSError(ended.stderr.decode(errors="replace"))
-        return msgspec.json.decode(ended.stdout, type=CheckResult)
+            probe, occupied = call(lambda: _probe_here(request.free_gpus), request.free_gpus)
+        except TimeoutError:
+            probe, occupied = call(lambda: _probe_here(0), 0)
+        return NodeReport(report.command, probe, sorted({*report.occupied, *occupied}))
+
+    def _inspect_here(self, request: CheckRequest) -> tuple[NodeReport, bool]:
+        """Do what reserves no GPU. Return its report, and whether the node has GPUs to probe."""
+        report = NodeReport(occupied=find_occupied_gpus(request.occupied))
+        if request.is_memory_only:
+            return report, False
+        if self.command:
+            report = report._replace(command=self.run_here(request.name))
+        return report, request.has_gpus and has_gpu_devices()
+
+    def _run_driver(
+        self, address: str, requests: Sequence[CheckRequest], reports: Sequence[Future[NodeReport]]
+    ) -> None:
+        """Set each report when it arrives. Raises OSError if one is missing."""
+        command = make_python_command(MODULE, address)
+        environment = {**os.environ, **make_pythonpath_env()}
+        with TemporaryFile() as batch, TemporaryFile() as errors:
+            batch.write(msgspec.json.encode((self, requests)))
+            batch.seek(0)
+            with subprocess.Popen(
+                command, stdin=batch, stdout=subprocess.PIPE, stderr=errors, env=environment
+            ) as driver:
+                timer = Timer(2 * START_S + self.timeout_s + PROBE_S, driver.kill)
+                timer.daemon = True
+                timer.start()
+                for line in driver.stdout or ():
+                    index, report = msgspec.json.decode(line, type=tuple[int, NodeReport])
+                    reports[index].set_result(report)
+            timer.cancel()
+            if not all(report.done() for report in reports):
+                errors.seek(0)
+                raise OSError(errors.read().decode(errors="replace") or "the node did not answer")
+
+    def check_with_ray(self, request: CheckRequest) -> NodeReport:
+        """Check a node of the cluster that this process is connected to."""
+        import ray
+
+        def call(function: Callable[[], Any], gpus: int) -> Any:
+            timeout_s = START_S + max(self.timeout_s, PROBE_S)
+            return _call_with_ray(function, request.node_id, gpus, timeout_s)
+
+        try:
+            return self._check_node(request, call)
+        except (ray.exceptions.RayError, OSError) as error:
+            return _make_empty_report(error)
 
 
-def _shorten(text: str) -> str:
-    return sanitize_text(text.strip().rpartition("\n")[2], MAX_REASON_CHARS)
+def _make_empty_report(error: Exception) -> NodeReport:
+    result = CheckResult(problem=f"the check could not be started: {find_last_line(str(error))}")
+    return NodeReport(result, result)
+
+
+def _read_node_environment() -> dict[str, str]:
+    """Return this process's variables, except those by which Ray may hide the GPUs from a task that reserves none."""
+    return {name: value for name, value in os.environ.items() if NO_GPUS.get(name) != value}
+
+
+def _probe_here(count: int) -> tuple[CheckResult, Sequence[str]]:
+    gpus = read_visible_gpus() or [*map(str, range(count))]
+    return probe_gpus(gpus[:count], _read_node_environment() | make_pythonpath_env())
+
+
+def _call_here(function: Callable[[], Any], gpus: int) -> Any:
+    return function()
+
+
+def _call_with_ray(function: Callable[[], Any], node_id: str, gpus: int, timeout_s: float) -> Any:
+    import ray
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
+
+    def call(strategy: Any) -> Any:
+        task = ray.remote(num_cpus=0, num_gpus=gpus, max_retries=0, scheduling_strategy=strategy)(function)
+        with suppress(ray.exceptions.GetTimeoutError):
+            return ray.get(task.remote(), timeout=timeout_s)
+        raise OSError("the node did not answer")
+
+    if not gpus:
+        return call(NodeAffinitySchedulingStrategy(node_id, soft=False))
+    group = ray.util.placement_group([{"GPU": gpus}], bundle_label_selector=[{NODE_ID: node_id}])
+    try:
+        if not group.wait(RESERVE_S):
+            raise TimeoutError
+        return call(PlacementGroupSchedulingStrategy(group))
+    finally:
+        ray.util.remove_placement_group(group)
 
 
 def main() -> None:
     """Run the child process."""
-    import ray
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
     from ripieno.cluster.launchers.ray_connection import connect_to_ray
 
-    address, name, node_id, encoded = sys.argv[1:]
-    check = msgspec.json.decode(encoded, type=NodeCheck)
-    on_node = NodeAffinitySchedulingStrategy(node_id, soft=False)
-    with os.fdopen(os.dup(1), "wb") as output:
+    check, requests = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[NodeCheck, list[CheckRequest]])
+    with os.fdopen(os.dup(1), "wb", buffering=0) as output:
         os.dup2(2, 1)
-        with connect_to_ray(address):
-            task = ray.remote(num_cpus=0, max_retries=0, scheduling_strategy=on_node)(lambda: check.run_here(name))
-            output.write(msgspec.json.encode(ray.get(task.remote())))
+        with connect_to_ray(sys.argv[1]), ThreadPoolExecutor(len(requests)) as threads:
+            indexes = {threads.submit(check.check_with_ray, request): index for index, request in enumerate(requests)}
+            for report in as_completed(indexes):
+                output.write(msgspec.json.encode((indexes[report], report.result())) + b"\n")
 
 
 if __name__ == "__main__":

@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache
+from secrets import token_hex
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
@@ -18,6 +19,9 @@ GRANT_VARIABLE = "RIPIENO_GRANT"
 
 SILENCE_S = 20.0
 """Time without a reply from the controller after which a run finds new nodes by itself. A failover takes 15 s."""
+
+CHECK_START_S = 120.0
+"""Time that a run waits for a node's check, beyond the check's own limit."""
 
 MAX_MOVES = 1000
 ROUNDING = 1.001  # the controller rounds amounts down to Ray's resolution
@@ -36,12 +40,14 @@ class Grant(msgspec.Struct, frozen=True):
         bundle: The resources of each place for workers.
         nodes: Ray's node ID for each of those places.
         aggregator_node: The same for the aggregator.
+        check_s: Time limit of the operator's node check, or 0 if there is none.
     """
 
     serial: int
     bundle: ResourceRequest
     nodes: Sequence[str]
     aggregator_node: str = ""
+    check_s: float = 0.0
 
     def count_per_bundle(self, needs: ResourceRequest) -> int:
         """Return the number of such workers that a bundle holds. The stages of a chain differ in that."""
@@ -74,6 +80,7 @@ class GrantChannel:
         heard_s: Monotonic time of the controller's last reply.
         moves: Requests for the next heartbeat.
         is_followed: Returns whether no process is outside `grant`.
+        questions: For heartbeats, the IDs of the nodes whose check is awaited, by a random key.
     """
 
     def __init__(self, grant: Grant) -> None:
@@ -82,10 +89,27 @@ class GrantChannel:
         self.heard_s = time.monotonic()
         self.moves = deque[Move](maxlen=MAX_MOVES)
         self.is_followed: Callable[[], bool] = lambda: True
+        self.questions: dict[str, str] = {}
+        self._answers: dict[str, str] = {}
 
     @property
     def is_silent(self) -> bool:
         return time.monotonic() > self.heard_s + SILENCE_S
+
+    def ask_for_check(self, node_id: str) -> str:
+        """Have the controller check a node, if its operator has a check. Wait, and return why it failed, or ""."""
+        if not (self.grant.check_s and node_id):
+            return ""
+        key = token_hex(8)
+        self.questions[key] = node_id
+        deadline_s = time.monotonic() + self.grant.check_s + CHECK_START_S
+        while key not in self._answers and time.monotonic() < deadline_s and not self.is_silent:
+            time.sleep(0.1)
+        del self.questions[key]
+        return self._answers.pop(key, "")
+
+    def take_answers(self, answers: Mapping[str, str]) -> None:
+        self._answers.update({key: failure for key, failure in answers.items() if key in self.questions})
 
 
 class _PendingStart(NamedTuple):

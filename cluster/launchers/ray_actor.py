@@ -16,8 +16,10 @@ from typing import Any
 
 import ray
 
-from ripieno.cluster.child_process_entry_points import prepend_sys_path
+from ripieno.cluster.child_process_entry_points import make_pythonpath_env, prepend_sys_path
 from ripieno.cluster.forkserver import Child, ForkServer
+from ripieno.cluster.gpu_probe import ProbeResult, find_occupied_gpus, is_installed, probe_gpus
+from ripieno.cluster.gpu_visibility import read_visible_gpus
 from ripieno.cluster.host_usage import HostSampler, HostUsage
 from ripieno.cluster.launchers.code_shipping import unpack_code
 from ripieno.cluster.launchers.errors import EngineUnreachable
@@ -28,6 +30,8 @@ from ripieno.cluster.runtime_environment import CLUSTER_VARIABLE, NODE_ID_VARIAB
 
 CONNECT_S = 8.0
 """A node that opens no TCP connection within this time cannot reach the engine. It covers three lost packets."""
+
+PROBE_THREADS = 8  # the trials on each of a node's GPUs may fail at once
 
 CHECKS_S = 30.0
 """Longest wait for the checks of a run's first members, which includes starting their actors."""
@@ -42,6 +46,7 @@ class Host:
         self._sampler = HostSampler()
         self._children: dict[str, Child | None] = {}  # by launch id; None: finished or cancelled
         self._environment = RunEnvironment()
+        self._node_environment = os.environ | make_pythonpath_env()  # without the run's variables and packages
         context = ray.get_runtime_context()
         os.environ.update({NODE_ID_VARIABLE: context.get_node_id(), CLUSTER_VARIABLE: context.gcs_address})
 
@@ -108,6 +113,15 @@ class Host:
     def sample_usage(self, reserved_gpus: float) -> HostUsage:
         return self._sampler.sample(reserved_gpus)
 
+    @ray.method(concurrency_group="probes")  # type: ignore[untyped-decorator]
+    def probe(self, share: Sequence[int], is_exclusive: bool, memory_only: bool) -> ProbeResult:
+        """Probe this actor's GPUs, or only their driver if other runs may use them; see `Launcher.probe`."""
+        reserved = read_visible_gpus() or []
+        gpus = [gpu for index, gpu in enumerate(reserved) if is_exclusive and (index in share or not share)]
+        if memory_only or not any(map(is_installed, reserved)):
+            return ProbeResult(occupied=find_occupied_gpus(gpus))
+        return probe_gpus(gpus, self._node_environment)
+
     def start_peer_host(
         self, fork_server: ForkServer, member: Member, path: Sequence[str], code: Mapping[str, Any]
     ) -> str:
@@ -124,7 +138,7 @@ def get_actor_class() -> Any:
 
     Creating it seeds Ray's generator of IDs. At import, that would give all children of a fork server the same IDs.
     """
-    return ray.remote(concurrency_groups={"signals": 1, "usage": 1})(Host)
+    return ray.remote(concurrency_groups={"signals": 1, "usage": 1, "probes": PROBE_THREADS})(Host)
 
 
 def require_engine_reachable(address: str) -> None:

@@ -22,6 +22,7 @@ import ray
 import structlog
 
 from ripieno.cluster.forkserver import ForkServer
+from ripieno.cluster.gpu_probe import ProbeResult
 from ripieno.cluster.gpu_visibility import NO_GPUS, hides_unreserved_gpus
 from ripieno.cluster.launchers.cluster_state import parse_resources
 from ripieno.cluster.launchers.launcher_interface import (
@@ -198,6 +199,12 @@ class RayLauncher:
             return False
         self._request_move(member, self._leave_node)
         return True
+
+    def probe(self, member: str, share: Sequence[int] = (), *, memory_only: bool = False) -> ProbeResult:
+        launches = self._find_launches(member)
+        if not launches or self._closing.is_set():
+            return ProbeResult()
+        return launches[0].probe(share, memory_only=memory_only)
 
     def get_node_id(self, member: str) -> str:
         ids = {node.id for launch in self._find_launches(member) for node in launch.get_nodes()}

@@ -24,7 +24,7 @@ from ray.core.generated import (
 )
 from ray.exceptions import AuthenticationError
 
-from ripieno.cluster.launchers.cluster_state import ClusterState, NodeState, parse_resources
+from ripieno.cluster.launchers.cluster_state import PLANNED_DEATHS, ClusterState, NodeState, parse_resources
 from ripieno.cluster.launchers.errors import NoCluster, TokenRefused
 from ripieno.cluster.launchers.ray_queries import REQUEST_TIMEOUT_S, require_listener
 
@@ -33,6 +33,7 @@ _GROUP_RESOURCE = re.compile(r"(CPU|GPU|memory)_group_([0-9a-f]+)")
 
 _group_names: dict[str, str] = {}  # of the placement groups in the last reply, by ID
 _node_names: dict[bytes, tuple[str, str, int, int]] = {}  # name, host name, port and start time, by ID
+_death_reasons: dict[bytes, int] = {}  # by node ID
 
 
 def reload_ray_settings(*, loopback: bool = False) -> None:
@@ -99,6 +100,7 @@ def read_cluster(address: str, owner: str = "") -> ClusterState:
         nodes = [node for node in status.cluster_resource_state.node_states if node.status in usable]
         owned = _find_owned_groups(channel, nodes, owner) if owner else {}
         names = _find_node_names(channel, nodes) if owner else {}
+        lost = _find_lost_nodes(channel, status.cluster_resource_state.node_states) if owner else set()
         autoscaler, scaling = _detect_autoscaler(channel, nodes), status.autoscaling_state
     return ClusterState(
         [_describe_node(node, owned, *names.get(node.node_id, ("", "", 0, 0))) for node in nodes],
@@ -107,7 +109,18 @@ def read_cluster(address: str, owner: str = "") -> ClusterState:
         {gang.details.partition(":")[0] for gang in scaling.infeasible_gang_resource_requests},
         next((failed.reason for failed in scaling.failed_instance_requests), ""),
         any(node.status == autoscaler_pb2.DRAINING for node in status.cluster_resource_state.node_states),
+        lost,
     )
+
+
+def _find_lost_nodes(channel: grpc.Channel, nodes: Sequence[Any]) -> set[str]:
+    global _death_reasons
+    dead = {node.node_id for node in nodes if node.status == autoscaler_pb2.DEAD}
+    if not dead <= _death_reasons.keys():
+        service = gcs_service_pb2_grpc.NodeInfoGcsServiceStub(channel)
+        reply = service.GetAllNodeInfo(gcs_service_pb2.GetAllNodeInfoRequest(), timeout=REQUEST_TIMEOUT_S)
+        _death_reasons = {node.node_id: node.death_info.reason for node in reply.node_info_list if node.node_id in dead}
+    return {node_id.hex() for node_id in dead if _death_reasons.get(node_id) not in PLANNED_DEATHS}
 
 
 def _detect_autoscaler(channel: grpc.Channel, nodes: Sequence[Any]) -> Literal["", "v1", "v2"]:

@@ -22,7 +22,7 @@ import ray
 import structlog
 from packaging.version import Version
 
-from ripieno.cluster.launchers.cluster_state import ClusterState, NodeState, parse_resources
+from ripieno.cluster.launchers.cluster_state import PLANNED_DEATHS, ClusterState, NodeState, parse_resources
 from ripieno.cluster.launchers.errors import NoCluster, VersionUnsupported
 from ripieno.cluster.launchers.launcher_interface import ResourceRequest
 
@@ -98,7 +98,9 @@ def read_cluster(address: str, owner: str = "") -> ClusterState:
                 ray.init(address, configure_logging=False, log_to_driver=False)
         except Exception as error:  # Ray raises a plain Exception on a timeout
             raise NoCluster(address, str(error)) from error
-    return ClusterState([_describe_node(node) for node in ray.nodes() if node["Alive"]])
+    nodes = ray.nodes()
+    lost = {node["NodeID"] for node in nodes if not node["Alive"] and node["DeathReason"] not in PLANNED_DEATHS}
+    return ClusterState([_describe_node(node) for node in nodes if node["Alive"]], lost=lost)
 
 
 def _describe_node(node: Mapping[str, Any]) -> NodeState:

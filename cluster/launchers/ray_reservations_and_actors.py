@@ -6,6 +6,7 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from concurrent import futures
 from contextlib import suppress
 from dataclasses import dataclass, field
 from secrets import token_hex
@@ -16,6 +17,7 @@ import structlog
 from ray.util.placement_group import placement_group, placement_group_table, remove_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
+from ripieno.cluster.gpu_probe import MEMORY_S, PROBE_S, ProbeResult
 from ripieno.cluster.launchers.cluster_state import ClusterState
 from ripieno.cluster.launchers.errors import CannotFit, ClusterBusy, ClusterError
 from ripieno.cluster.launchers.launcher_interface import Member, ResourceRequest, RestartPolicy
@@ -115,6 +117,15 @@ class Launch(NamedTuple):
     def list_ready_nodes(self) -> list[Node]:
         """Return the nodes of those actors that are up."""
         return [node for ref in self.node_refs for node in self._replace(node_refs=[ref]).get_nodes()]
+
+    def probe(self, share: Sequence[int], *, memory_only: bool) -> ProbeResult:
+        """Probe the GPUs on all hosts, and return the worst result; see `Launcher.probe`."""
+        is_exclusive = self.allocation.member.needs.gpu >= 1
+        # Unlike `ray.get`, a future may still be waited for while another thread disconnects from Ray.
+        calls = [actor.probe.remote(share, is_exclusive, memory_only).future() for actor in self.actors]
+        answered, _ = futures.wait(calls, MEMORY_S if memory_only else 2 * MEMORY_S + PROBE_S)
+        results: list[ProbeResult] = [call.result() for call in answered if call.exception() is None]
+        return max(results, key=lambda result: (result.check, len(result.occupied)), default=ProbeResult())
 
     def kill(self) -> None:
         for actor in self.actors:

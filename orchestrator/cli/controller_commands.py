@@ -88,8 +88,8 @@ NodeCheckCommand = Annotated[
     str | None,
     typer.Option(
         metavar="COMMAND",
-        help="Shell command that runs on a node after a fault and before the node returns to service. The node is "
-        "cordoned unless the command exits with 0.",
+        help="Shell command that runs on a node when it joins, after a failure, and before it returns to service. The "
+        "node is cordoned unless the command exits with 0.",
     ),
 ]
 NodeCheckTimeout = Annotated[

@@ -26,6 +26,8 @@ SENTENCES = {
     "workers_not_started": "asking the controller for another place",
     "member_moved": "moving {member}",
     "device_retired": "{worker} stops using GPU {gpus} on {host}",
+    "probe_inconclusive": "{place} stays in use, because its probe had no result: {reason}",
+    "device_occupied": "{worker} may run out of memory on {host}, and has no other GPU to try: {reason}",
     "device_reinstated": "GPU {gpus} on {host} can be used again",
     "audit_failed": "gradient mismatch at step {step} on {worker}{workers}",
     "value_not_collected": "could not fetch {value} from {worker}",

@@ -102,8 +102,8 @@ class NodeFault(msgspec.Struct, frozen=True):
         run: The run that failed.
         gpus: The GPUs that it used, such as "0,1".
         message: The error.
-        verdict: "open", "confirmed" if the work then succeeded elsewhere, "dismissed" if the node is not at fault, or
-            "served" once the node has returned to service.
+        verdict: "open", "dismissed" if the node is not at fault, or "served" once it was released or has started
+            the run after all. Release 0.4.0 also stored "confirmed".
     """
 
     at_s: float

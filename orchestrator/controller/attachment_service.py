@@ -89,6 +89,7 @@ class AttachmentService(SubmissionService):
             reply.workers = order.workers
             reply.grant = encode_grant(order.grant)
             reply.tags.update(self._heartbeats.usage_tags.get(entry.run, {}))
+            reply.check_failures.update(self._heartbeats.find_check_answers(request.progress))
         return reply
 
     def _restrict_progress(self, progress: pb.Progress, run: str, grant: Grant | None) -> pb.Progress:
@@ -100,6 +101,8 @@ class AttachmentService(SubmissionService):
         progress.attempts.extend(attempts)
         for node in {*progress.node_speeds}.difference(nodes):
             del progress.node_speeds[node]
+        for key in [key for key, node in progress.awaited_checks.items() if node not in nodes]:
+            progress.awaited_checks[key] = ""  # answered without a check
         return progress
 
     def _require_attached(self, entry: Entry, caller: Caller) -> Attachment:

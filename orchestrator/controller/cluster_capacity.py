@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from math import ceil
 from socket import gethostname
 from threading import Event, Thread
@@ -35,6 +35,7 @@ class Capacity(NamedTuple):
     Attributes:
         grows_to: The limits of autoscaling; empty if the cluster has a fixed size.
         states: The nodes with their reservations, or None if the controller uses its own machine.
+        lost: The IDs of the nodes that have left without notice.
     """
 
     total: Mapping[str, int]
@@ -44,6 +45,7 @@ class Capacity(NamedTuple):
     grows_to: Mapping[str, int] = {}
     nodes: Sequence[ResourceRequest] = ()
     states: Sequence[NodeState] | None = None
+    lost: Set[str] = frozenset()
 
 
 def watch_cluster_capacity(address: str, grows_to: Mapping[str, int], owner: str = "") -> Capacity:
@@ -59,10 +61,13 @@ def watch_cluster_capacity(address: str, grows_to: Mapping[str, int], owner: str
     largest_node, memory_gb, node_memory_gb = dict[str, int](), dict[str, float](), dict[str, float]()
     limits = dict(grows_to)
     shapes, states = list[ResourceRequest](), list[NodeState]()
+    lost = set[str]()
 
     def poll() -> Mapping[str, int]:
         state = read_cluster(address, owner)
+        listed = {node.id for node in state.nodes}
         state = state._replace(nodes=drop_replaced_nodes(state.nodes))
+        lost.update(state.lost, listed.difference(node.id for node in state.nodes))  # before they leave `states`
         shapes[:], states[:] = [node.total for node in state.nodes], state.nodes
         if not (state.autoscaler or grows_to):
             limits.clear()
@@ -100,7 +105,7 @@ def watch_cluster_capacity(address: str, grows_to: Mapping[str, int], owner: str
                 total.update(now)
 
     Thread(target=watch, name="capacity", daemon=True).start()
-    return Capacity(total, largest_node, memory_gb, node_memory_gb, limits, shapes, states)
+    return Capacity(total, largest_node, memory_gb, node_memory_gb, limits, shapes, states, lost)
 
 
 def get_local_capacity() -> Capacity:

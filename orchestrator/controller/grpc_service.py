@@ -200,6 +200,7 @@ class _Service(AdminService, AttachmentService, CommandService):
             stop=self._heartbeats.stopped(request.run),
             grant=encode_grant(self._heartbeats.get_grant(request.run)),
             tags=self._heartbeats.usage_tags.get(request.run),
+            check_failures=self._heartbeats.find_check_answers(request),
         )
 
     @require_role(Role.VIEW, audited=False)

@@ -62,6 +62,7 @@ class Heartbeats:
         queue_order: The result of the last scheduling pass, for the web UI.
         blocked: The runs that waited for their parents in that pass.
         usage_tags: By started run, the MLflow tags that replies carry.
+        check_answers: See `NodeChecks.answer`.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -69,6 +70,7 @@ class Heartbeats:
         self.queue_order = QueueOrder()
         self.blocked: Sequence[Entry] = ()
         self.usage_tags: Mapping[str, Mapping[str, str]] = {}
+        self.check_answers: Mapping[str, str] = {}
         self._latest: dict[str, pb.Progress] = {}
         self._meters: dict[str, ThroughputMeter] = {}
         self._ready_s: dict[str, float] = {}
@@ -100,6 +102,10 @@ class Heartbeats:
                 self._acknowledged[progress.run] = order
                 self.reconcile_requested.set()
             return order.workers
+
+    def find_check_answers(self, progress: pb.Progress) -> dict[str, str]:
+        answers = self.check_answers
+        return {key: answers[key] for key in progress.awaited_checks if key in answers}
 
     def get_grant(self, run: str) -> Grant | None:
         return self.get_order(run).grant

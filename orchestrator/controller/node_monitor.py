@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence, Set
-from concurrent.futures import Future
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from itertools import chain, count
 from math import isfinite
 from typing import NamedTuple, cast, get_args
@@ -13,21 +12,26 @@ import msgspec
 import structlog
 
 from ripieno.cluster.launchers.cluster_state import NodeState
-from ripieno.cluster.launchers.node_check import CheckResult
 from ripieno.cluster.launchers.node_grant import START
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
 from ripieno.orchestrator.controller import prometheus_metrics
 from ripieno.orchestrator.controller.admin_settings import Webhook
+from ripieno.orchestrator.controller.node_check_scheduling import NodeChecks, StartChecks
 from ripieno.orchestrator.controller.node_pools import HOST_LABEL, RAY_LABEL_PREFIX, get_node_pool
 from ripieno.orchestrator.controller.node_table import NodeRecord, NodeStatus, load_nodes, load_orders, save_nodes
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.webhooks import build_node_notifications
 from ripieno.orchestrator.scheduling import node_health
-from ripieno.orchestrator.scheduling.node_health import DAY_S, MAX_CORDONED, MEMORY_S, Fault, FaultKind, Health
+from ripieno.orchestrator.scheduling.node_health import (
+    DAY_S,
+    GPU_PROBE,
+    MAX_CORDONED,
+    MEMORY_S,
+    Fault,
+    FaultKind,
+    Health,
+)
 from ripieno.protos import controller_pb2 as pb
-
-MAX_CHECKS = 8
-"""Check commands that run at the same time."""
 
 SPEED_WEIGHT = 0.5
 """The weight of a new measurement in a node's speed."""
@@ -41,14 +45,18 @@ class NodeSettings(NamedTuple):
     Attributes:
         states: Ray's nodes, which another thread keeps up to date. None if the controller uses its own machine.
         local_memory_gb: The memory of that machine.
-        start_check: Starts the operator's check, given a node's name and Ray ID.
+        start_checks: See `NodeCheck.start`.
         max_cordoned: See `update_cordons`.
+        check_s: Time limit of the operator's check, or 0 if there is none.
+        lost: The IDs of the nodes that have left without notice, which another thread keeps up to date.
     """
 
     states: Sequence[NodeState] | None = None
     local_memory_gb: float = 0.0
-    start_check: Callable[[str, str], Future[CheckResult]] | None = None
+    start_checks: StartChecks | None = None
     max_cordoned: float = MAX_CORDONED
+    check_s: float = 0.0
+    lost: Set[str] = frozenset()
 
 
 class NodeMonitor:
@@ -66,7 +74,9 @@ class NodeMonitor:
         self._records: dict[str, NodeRecord] = {}
         self._stored: dict[str, tuple[bytes, NodeStatus]] | None = None  # None until the table has been read
         self._names: dict[str, str] = {}  # by Ray ID
-        self._checks: dict[str, Future[CheckResult]] = {}
+        self._joining = set[str]()
+        self.check_s = settings.check_s
+        self._checks = NodeChecks(settings.start_checks, has_command=self.check_s > 0, is_local=self.is_local)
 
     def observe(self, states: Sequence[NodeState], now_s: float) -> None:
         """Take in the nodes that Ray lists. A node keeps its record when Ray restarts on its host with a new ID."""
@@ -83,13 +93,19 @@ class NodeMonitor:
         for name, record in self._records.items():
             if record.absent_s is None and (name not in named or named[name].id != record.seen.id):
                 record.absent_s = now_s
-                record.health.record_loss(now_s)
+                self._checks.discard(name)
+                if record.seen.id in self._settings.lost:
+                    record.health.record_loss(now_s)
         for name, state in named.items():
-            record = self._records.setdefault(name, NodeRecord(state))
+            if name not in self._records:
+                self._records[name] = NodeRecord(state, Health(is_new=True), absent_s=now_s)
+            record = self._records[name]
             record.seen = state
-            if record.absent_s is not None:
-                record.absent_s = None
+            if record.absent_s in record.health.losses_s:
                 record.health.record_return(now_s)
+            elif record.absent_s is not None:
+                record.health.begin_return(now_s)
+            record.absent_s = None
         self.present = {name: self._records[name] for name in sorted(named)}
         self._names = {record.seen.id: name for name, record in self._records.items()}
 
@@ -100,20 +116,33 @@ class NodeMonitor:
     def record_progress(self, progress: pb.Progress, now_s: float) -> None:
         """Take in the attempts and the speeds in a heartbeat."""
         for attempt in progress.attempts:
-            if not (name := self.find_name(attempt.node_id)):
-                continue
-            if attempt.outcome == "success" and attempt.work == START:
-                node_health.record_start(self._list_health(), name, progress.run, now_s)
-            elif attempt.outcome == "success":
-                node_health.record_success(self._list_health(), [name], progress.run, attempt.work, now_s, attempt.gpus)
-            elif attempt.outcome in get_args(FaultKind):
-                kind = cast(FaultKind, attempt.outcome)
-                self._record_fault(name, Fault(now_s, kind, progress.run, attempt.work, attempt.gpus, attempt.message))
+            if (name := self.find_name(attempt.node_id)) in self._records:
+                self._record_attempt(name, progress.run, attempt, now_s)
         for ray_id, speed in progress.node_speeds.items():
             if (record := self.present.get(self.find_name(ray_id))) and isfinite(speed) and speed > 0:
                 before = record.speed or speed
                 record.speed = round(before + SPEED_WEIGHT * (speed - before), 3)
                 record.measured_s = now_s
+
+    def _record_attempt(self, name: str, run: str, attempt: pb.NodeAttempt, now_s: float) -> None:
+        health = self._records[name].health
+        outcome = attempt.outcome
+        if outcome == "probe":
+            outcome = "error" if GPU_PROBE in node_health.list_broken_checks(self._list_pool(name)) else "hardware"
+        if outcome == "success" and attempt.work == START:
+            node_health.record_start(health, run)
+        elif outcome == "occupied":
+            health.occupied = sorted({*health.occupied, *sanitize_text(attempt.gpus, MAX_REASON_CHARS).split(",")})
+        elif outcome in get_args(FaultKind):
+            kind = cast(FaultKind, outcome)
+            self._record_fault(name, Fault(now_s, kind, run, attempt.work, attempt.gpus, attempt.message))
+            if self.check_s and (self.is_local or not attempt.gpus):  # otherwise, the run has asked for a check
+                health.check_due_s = now_s
+
+    def answer_checks(self, heartbeats: Iterable[pb.Progress], now_s: float) -> dict[str, str]:
+        """Answer the questions in the engines' latest heartbeats; see `NodeChecks.answer`."""
+        asked = chain.from_iterable(progress.awaited_checks.items() for progress in heartbeats)
+        return self._checks.answer({key: self.find_name(ray_id) for key, ray_id in asked}, self.present, now_s)
 
     def record_failed_start(self, ray_ids: Collection[str], run: str, message: str, now_s: float) -> list[str]:
         """Blame the nodes on which a run's workers did not start, and return their names."""
@@ -125,14 +154,12 @@ class NodeMonitor:
     def _record_fault(self, name: str, fault: Fault) -> None:
         fault.message = sanitize_text(" ".join(fault.message.split()), MAX_REASON_CHARS)
         fault.gpus = sanitize_text(fault.gpus, MAX_REASON_CHARS)
-        node_health.record_fault(self._list_health(), name, fault)
+        node_health.record_fault(self._list_health(), name, fault, len(self._list_pool(name)))
         prometheus_metrics.NODE_FAULTS.labels(fault.kind).inc()
 
-    def record_success(self, names: Collection[str], run: str, work: str, now_s: float) -> None:
-        node_health.record_success(self._list_health(), names, run, work, now_s)
-
-    def list_faults(self) -> list[Fault]:
-        return [fault for record in self._records.values() for fault in record.health.faults]
+    def record_success(self, names: Collection[str]) -> None:
+        for name in self._records.keys() & names:
+            self._records[name].health.record_success()
 
     def list_avoided(self, now_s: float) -> Mapping[str, Set[str]]:
         """Return, by run, the nodes on which it has failed recently."""
@@ -149,16 +176,11 @@ class NodeMonitor:
         for name, order in orders.items():
             if name in self._records and order != self._records[name].health.order:
                 self._records[name].health.follow_order(order, now_s)
-                self._checks.pop(name, None)  # it began before the repair
-        self._collect_checks(now_s)
-        pools = defaultdict[str, list[Health]](list)
-        for record in self.present.values():
-            total = record.seen.total
-            if total.cpu or total.gpu:
-                pools[get_node_pool("GPU" if total.gpu else "CPU", total)].append(record.health)
-        for pool in pools.values():
+                self._checks.discard(name)
+        self._checks.collect(self.present, now_s)
+        for pool in self._group_by_pool().values():
             node_health.update_cordons(pool, now_s, self._settings.max_cordoned)
-        self._start_checks(now_s)
+        self._checks.start_due(self.present, now_s)
         for name, record in list(self._records.items()):
             record.health.forget(now_s)
             if record.measured_s < max(now_s - DAY_S, record.health.order.at_s):  # a slow node is rarely measured again
@@ -174,22 +196,15 @@ class NodeMonitor:
     def _list_health(self) -> Mapping[str, Health]:
         return {name: record.health for name, record in self._records.items()}
 
-    def _collect_checks(self, now_s: float) -> None:
-        for name in [name for name, check in self._checks.items() if check.done()]:
-            result = self._checks.pop(name).result()
-            if name in self.present:
-                self.present[name].health.record_check(now_s, result.failure, result.problem)
-                _log.info("node_checked", node=name, result=result.failure or result.problem or "passed")
+    def _group_by_pool(self) -> Mapping[str, Sequence[Health]]:
+        pools = defaultdict[str, list[Health]](list)
+        for record in self.present.values():
+            if record.seen.total.cpu or record.seen.total.gpu:
+                pools[_name_pool(record)].append(record.health)
+        return pools
 
-    def _start_checks(self, now_s: float) -> None:
-        for name, record in self.present.items():
-            due_s = record.health.check_due_s
-            if due_s is None or name in self._checks:
-                continue
-            if self._settings.start_check is None:
-                record.health.record_check(now_s)
-            elif due_s <= now_s and len(self._checks) < MAX_CHECKS:
-                self._checks[name] = self._settings.start_check(name, record.seen.id)
+    def _list_pool(self, name: str) -> Sequence[Health]:
+        return self._group_by_pool().get(_name_pool(self._records[name]), ())
 
     def _save(self, webhooks: Mapping[str, Webhook], now_s: float) -> None:
         stored = self._stored or {}
@@ -199,11 +214,21 @@ class NodeMonitor:
         changed = {name: row[0] for name, row in current.items() if row != stored.get(name)}
         moved = {name: current[name][1] for name in changed if name in stored}
         moved = {name: status for name, status in moved.items() if status.state != stored[name][1].state}
+        for name in moved.keys() & self._joining:  # a new node that passes its first check is no news
+            self._joining.remove(name)
+            if moved[name].state == "ready":
+                del moved[name]
+        self._joining.update(name for name in changed if self._records[name].health.is_new)
         notifications = (build_node_notifications(name, status, webhooks, now_s) for name, status in moved.items())
         save_nodes(self._queue, changed, stored.keys() - current.keys(), chain.from_iterable(notifications))
         self._stored = current
         for name, status in moved.items():
             _log.info("node_changed", node=name, state=status.state, reason=status.reason)
+
+
+def _name_pool(record: NodeRecord) -> str:
+    total = record.seen.total
+    return get_node_pool("GPU" if total.gpu else "CPU", total)
 
 
 def _name_host(state: NodeState) -> str:

@@ -79,6 +79,9 @@ class NodeRecord(msgspec.Struct):
         if self.speed is not None and self.speed < SLOW_SPEED:
             reasons.append("the node is slow")
         state: StateName = "suspect" if any(reasons) else "ready"
+        if health.occupied:
+            reasons.append(f"another process fills the memory of GPU {','.join(health.occupied)}")
+        reasons += [f"ignored, as it fails on every node: {failure}" for failure in health.failures.values()]
         return NodeStatus(state, "; ".join(filter(None, [*reasons, health.check_problem])))
 
 

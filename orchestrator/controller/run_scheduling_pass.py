@@ -42,7 +42,6 @@ from ripieno.orchestrator.controller.usage_and_quotas import (
     record_idle_gpus,
 )
 from ripieno.orchestrator.controller.waiting_reasons import PoolSummary, explain_wait
-from ripieno.orchestrator.core.event_and_action_types import COMMAND
 from ripieno.orchestrator.scheduling import Policy
 from ripieno.orchestrator.scheduling.cluster_model import UNITS
 from ripieno.orchestrator.scheduling.free_resources import FreeResources
@@ -50,9 +49,6 @@ from ripieno.protos import controller_pb2 as pb
 
 INACTIVE_STATUSES = (*FINISHED_STATUSES, Status.PAUSED)
 OWN_MACHINE = NodeSettings()
-
-PROVEN_S = 600.0
-"""Time after which a command that runs without failing again counts as a success on its nodes."""
 
 SHORT_OF_WORKERS = "the run has fewer workers than it asked for, because nodes failed; it gets the next free place"
 
@@ -136,8 +132,8 @@ class Controller:
             self._nodes.record_progress(progress, now_s)
         for progress in reports:
             self._record_run_report(entries, progress, now_s)
-        self._confirm_faults(entries, now_s)
         self._nodes.review(self._runs.limits.policy.webhooks, now_s)
+        self._heartbeats.check_answers = self._nodes.answer_checks(self._heartbeats.get_latest().values(), now_s)
         tracked = self._tracker.update([*entries.values()], reports, now_s)
         return [self._runs.refresh(entry, now_s, self._explain_unschedulable) for entry in tracked]
 
@@ -147,16 +143,6 @@ class Controller:
         for alert in progress.alerts:
             if (entry := entries.get(progress.run)) and entry.status is Status.RUNNING:
                 entries[entry.run] = self._runs.report_hang(entry, alert, now_s)
-
-    def _confirm_faults(self, entries: Mapping[str, Entry], now_s: float) -> None:
-        """Count it as a success when a command that had failed keeps running."""
-        faults = sorted(self._nodes.list_faults(), key=lambda fault: fault.at_s)
-        for fault in {fault.run: fault for fault in faults}.values():
-            entry = entries.get(fault.run)
-            if not fault.is_undecided or not (entry and entry.status is Status.RUNNING and entry.placement.is_placed):
-                continue
-            if fault.work == COMMAND and now_s >= max(fault.at_s, entry.since_s) + PROVEN_S:
-                self._nodes.record_success(entry.placement.nodes, entry.run, fault.work, now_s)
 
     def _hold(self, entries: Sequence[Entry], maintenance: Maintenance, now_s: float) -> None:
         """Start nothing, during maintenance or while the cluster is unreachable."""
@@ -192,7 +178,9 @@ class Controller:
             pool: [entry for entry in listed if entry.run not in schedule.over_quota]
             for pool, listed in ordered.items()
         }
-        unusable = [record.seen.id for record in self._nodes.present.values() if not record.health.is_in_service]
+        # A node that is being checked counts, or the autoscaler would start another in its place.
+        records = [record for record in self._nodes.present.values() if record.status.state != "checking"]
+        unusable = [record.seen.id for record in records if not record.health.is_in_service]
         missing = count_missing_workers([*entries.values()], limits, self._heartbeats) if self._growth.limits else {}
         self._growth.serve(allowed, self._capacity, unusable, missing)
 
@@ -229,6 +217,7 @@ class Controller:
             sum(max(0, node.count_units(kind == "GPU")) for node in free.list_open(pool)) / UNITS,
             count_taken(record.seen for record in nodes.values()).get(pool, 0),
             [name for name, record in nodes.items() if not record.health.is_in_service],
+            sum(len(record.health.occupied) for record in nodes.values() if kind == "GPU"),
         )
 
     def _publish_order(self, ordered: Mapping[str, Sequence[Entry]], held: Sequence[Entry], why: str = "") -> None:

@@ -36,7 +36,6 @@ from ripieno.orchestrator.controller.usage_and_quotas import (
     build_usage_record,
 )
 from ripieno.orchestrator.controller.webhooks import build_notifications
-from ripieno.orchestrator.core.event_and_action_types import COMMAND
 from ripieno.orchestrator.replay.run_status import record_queue_status
 from ripieno.orchestrator.scheduling.cluster_model import UNITS, Plan, Run
 from ripieno.orchestrator.summary.registration_outcome import NOT_REGISTERED
@@ -172,7 +171,7 @@ class RunTransitions:
             entry = structs.replace(entry, placement=_copy_start_counts(NO_PLACEMENT, entry.placement))
         blamed = self._nodes.record_failed_start(start.node_ids, entry.run, start.failure, now_s)
         if outcome == "done" and not entry.placement.is_released:
-            self._nodes.record_success(entry.placement.nodes, entry.run, COMMAND, now_s)
+            self._nodes.record_success(entry.placement.nodes)
         if outcome in ("done", "failed"):
             return self._set_status(entry, now_s, Status(outcome), why=reason)
         if entry.wish is DesiredState.RUN and (why := self._explain_overtime(entry, now_s)):
@@ -260,7 +259,7 @@ class RunTransitions:
         if is_interrupted and entry.status is Status.RUNNING:  # a script's engine may continue in these slots
             return entry
         if latest.work_outcome == "done":
-            self._nodes.record_success(entry.placement.nodes, entry.run, COMMAND, now_s)
+            self._nodes.record_success(entry.placement.nodes)
         self._heartbeats.order(entry.run, 0)
         return self.update(
             entry,
@@ -348,7 +347,7 @@ class RunTransitions:
         bundles = [ray_id for ray_id, is_aggregator in ids if not is_aggregator]
         aggregators = [ray_id for ray_id, is_aggregator in ids if is_aggregator or not shape.aggregator_cpu]
         bundle = ResourceRequest(shape.cpu / UNITS, shape.gpu / UNITS, {}, shape.memory / UNITS)
-        return Grant(placement.serial, bundle, bundles, next(iter(aggregators), ""))
+        return Grant(placement.serial, bundle, bundles, next(iter(aggregators), ""), self._nodes.check_s)
 
     def report_hang(self, entry: Entry, alert: str, now_s: float) -> Entry:
         """Show and send the notice that a run's command seems to hang. An empty notice ends that."""

@@ -50,7 +50,7 @@ class ControllerOptions(NamedTuple):
     tasks: Sequence[str]
     tracking: str | None
     engines_on_ray: bool
-    node_check: NodeCheck | None = None
+    node_check: NodeCheck = NodeCheck()
     max_cordoned: float = MAX_CORDONED
 
 
@@ -75,8 +75,14 @@ def run_controller(queue: Queue, capacity: Capacity, options: ControllerOptions,
         capacity.node_memory_gb,
     )
     demand = Demand(address, name_owner(queue.folder))
-    start_check = options.node_check and partial(options.node_check.start, options.ray_address)
-    nodes = NodeSettings(capacity.states, capacity.memory_gb.get("CPU", 0.0), start_check, options.max_cordoned)
+    nodes = NodeSettings(
+        capacity.states,
+        capacity.memory_gb.get("CPU", 0.0),
+        partial(options.node_check.start, options.ray_address),
+        options.max_cordoned,
+        options.node_check.timeout_s,
+        capacity.lost,
+    )
     # Another release's Ray, which its runs keep alive, could not import this one's actors.
     ray_file = queue.folder / f"ray-{hash_sources(('cluster/launchers/*.py',))[:8]}-{socket.gethostname()}"
     with (

@@ -43,6 +43,7 @@ def list_usable_nodes(
         is_blamed = bool(record.health.find_blame(now_s).reason)
         taken = record.seen.taken
         extra = _sum_extra_reservations(name, record, settled)
+        extra = extra._replace(gpu=max(extra.gpu, len(record.health.occupied)))  # a run may keep those reserved
         if is_blamed and not monitor.is_local and pool_sizes[left.node.gpu_pool] == 1 and left.node.gpu > UNITS:
             # The last node cannot be cordoned. A spare GPU lets a run that gets the faulty one move.
             extra = extra._replace(gpu=max(1.0, extra.gpu))

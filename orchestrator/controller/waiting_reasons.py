@@ -25,6 +25,7 @@ class PoolSummary(NamedTuple):
     free: float
     taken: int
     out_of_service: Sequence[str]
+    occupied: int = 0  # GPUs whose memory foreign processes fill
 
 
 def explain_wait(entry: Entry, run: Run, plan: Plan, pool: PoolSummary, quota: int | None, runs_ahead: int) -> str:
@@ -50,6 +51,8 @@ def explain_wait(entry: Entry, run: Run, plan: Plan, pool: PoolSummary, quota: i
         reasons.append(f"nodes are being emptied for {format_names(plan.reserved)}")
     if pool.taken:
         reasons.append(f"other Ray jobs hold {pool.taken}")
+    if pool.occupied:
+        reasons.append(f"other processes fill the memory of {pool.occupied} (see `ripieno controller nodes`)")
     if pool.out_of_service:
         reasons.append(f"out of service: {format_names(pool.out_of_service)} (see `ripieno controller nodes`)")
     if avoided := run.avoided.difference(pool.out_of_service):

@@ -92,6 +92,9 @@ FLOWER_SERVER, FLOWER_CLIENT = "flower_server", "flower_client"
 ON_OTHER_GPUS = "on_other_gpus"
 """A parameter of FIND_PORT: the next start is a free retry after a device error, and must not use the same GPUs."""
 
+CONFIRMED_FAULT = "confirmed_fault"
+"""A metric of a failed COMMAND: a check has found its GPUs at fault, so its retry counts toward no limit."""
+
 REPLACE_RANKS = "replace_ranks"
 """Has a command's worker restart its killed ranks one by one from now on, and kill those in the parameter `kill`."""
 

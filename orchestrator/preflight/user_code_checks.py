@@ -32,6 +32,7 @@ from ripieno.orchestrator.workers.start_report import start_reporter
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.workers.ray_prestart import Prestart
+    from ripieno.orchestrator.workers.temporary_worker import SingleWorker
 
 
 def check_in_child(fork_server: ForkServer, source: Source, spec: Spec) -> Sequence[Violation]:
@@ -114,7 +115,8 @@ def check_on_worker(
         return refusals
     try:
         with launch_single_worker(spec, cluster) as worker:
-            report, cluster.gpu = worker.call(_report_from_worker, source.data), worker.gpu
+            report = _request_report(worker, source)
+            cluster.gpu = worker.gpu
     except NoPlace as error:
         if isinstance(error, WorkerTimeout) and start_reporter.can_requeue:
             return _give_up_start(str(error), error.node_ids)
@@ -127,14 +129,9 @@ def check_on_worker(
     except WorkFailed as error:
         if error.failure.cause is Cause.LOST_NODE and start_reporter.can_requeue:
             return _give_up_start("the worker's node was lost or drained")
-        if may_be_device_fault(error.failure.message):
-            _warn_of_device_fault(error.failure.message)
-            return check_here(spec)
         return [Violation((("task",),), f"task: the dry run of {spec.task} failed: {error.failure.message}.")]
-    for violation in report.violations:
-        if may_be_device_fault(violation.message):
-            _warn_of_device_fault(f"{violation.message.rstrip('.')} (on {worker.location})")
-            return check_here(spec)
+    if report is None:
+        return check_here(spec)
     from ripieno.trainers.tasks.source_code_hashes import remember_source_files
 
     for task, (root, files) in report.source_files.items():
@@ -153,12 +150,30 @@ def _give_up_start(cause: str, node_ids: Sequence[str] = ()) -> Sequence[Violati
     return [Violation(((),), f"{reason}.")]
 
 
-def _warn_of_device_fault(message: str) -> None:
-    logging.getLogger("ripieno").warning(
-        "warning: the dry run (a short test before training) is repeated on this machine's CPU, because its GPU may be "
-        "faulty: %s",
-        message,
-    )
+def _request_report(worker: SingleWorker, source: Source) -> _Report | None:
+    """Return the worker's report, or None if its errors may be those of its GPU. Raises WorkFailed."""
+    try:
+        report = worker.call(_report_from_worker, source.data)
+    except WorkFailed as error:
+        if _suspect_gpu(worker, [error.failure.message]):
+            return None
+        raise
+    of_task = (violation for violation in report.violations if violation not in report.without_task)
+    errors = [violation.message for violation in of_task if violation.fallback == ""]
+    return None if errors and _suspect_gpu(worker, errors) else report
+
+
+def _suspect_gpu(worker: SingleWorker, errors: Sequence[str]) -> bool:
+    """Return whether the worker's GPU may have caused these errors, and warn if so."""
+    suspicious = (f"{error.rstrip('.')} (on {worker.location})" for error in errors if may_be_device_fault(error))
+    fault = next(suspicious, "") or worker.find_gpu_fault()
+    if fault:
+        logging.getLogger("ripieno").warning(
+            "warning: the dry run (a short test before training) is repeated on this machine's CPU, because its GPU "
+            "may be faulty: %s",
+            fault,
+        )
+    return bool(fault)
 
 
 def _report_from_worker(folder: SharedFolder, data: Any) -> _Report:

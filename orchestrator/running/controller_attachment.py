@@ -147,7 +147,12 @@ class ControllerLink:
             order = self._send(pb.AttachedProgress(progress=progress, holds_nothing=can_yield and not progress.workers))
         is_paused = order.wish == DesiredState.PAUSE
         if order.status == Status.RUNNING:
-            return pb.HeartbeatResponse(workers=self._count_workers(order.workers), grant=order.grant, tags=order.tags)
+            return pb.HeartbeatResponse(
+                workers=self._count_workers(order.workers),
+                grant=order.grant,
+                tags=order.tags,
+                check_failures=order.check_failures,
+            )
         if _is_over(order) or not (self._survives_without_workers if is_paused else can_yield):
             self.was_stopped = True
             return pb.HeartbeatResponse(stop=True)

@@ -186,6 +186,7 @@ class _Heartbeat:
         progress.MergeFrom(self._unsent)
         if self._channel is not None:
             progress.grant_serial = self._channel.grant.serial if self._channel.is_followed() else 0
+            progress.awaited_checks.update(self._channel.questions.copy())
         if self._pool is not None and (wanted := self._pool.count_wanted_workers()) is not None:
             progress.wanted_workers = wanted
             progress.busy_nodes.extend(self._pool.list_busy_nodes() if wanted < self._workers else ())
@@ -199,6 +200,8 @@ class _Heartbeat:
         order = self._client.beat(progress)
         usage_tags[self._run].update(order.tags)
         self._unsent.Clear()
+        if self._channel is not None:
+            self._channel.take_answers(order.check_failures)
         # A new leader sends no grant until it has adopted the nodes that the run chose in the meantime.
         if self._channel is not None and not self._channel.is_silent:
             self._channel.heard_s = time.monotonic()

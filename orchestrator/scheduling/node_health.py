@@ -1,12 +1,13 @@
 """The rules that blame a node for faults, take it out of service and let it return. Times are arguments.
 
-What a run reports can be wrong: its script may fail everywhere, or only print the text of a hardware error. So the same
-failure elsewhere clears a node, every automatic cordon ends by itself, and only a part of a pool is ever cordoned.
+A check can be wrong, and so can a run's report: its script may only print the text of a hardware error. So what fails
+everywhere blames no node, a cordon for a report ends by itself, and only a part of a pool is ever cordoned.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from math import inf
 from typing import Literal, NamedTuple, TypeAlias
 
 from msgspec import Struct
@@ -16,9 +17,8 @@ DAY_S = 24 * HOUR_S
 MEMORY_S = 7 * DAY_S
 """Time for which faults and cordons are remembered."""
 
-SUSPICION_S = 900.0
-CORDON_S = HOUR_S
-"""The length of a first cordon, before and after the work has succeeded elsewhere. It doubles with each relapse."""
+CORDON_S = 900.0
+"""The length of a first cordon for a fault. It doubles with each relapse."""
 
 RECHECK_S = 600.0
 """Interval between the checks of a node whose check fails."""
@@ -30,10 +30,18 @@ MAX_LOSSES = 3
 """A node that leaves the cluster this often in an hour is cordoned."""
 
 FaultKind: TypeAlias = Literal["hardware", "device", "error", "start"]
-"""A clear hardware error, a device error that code can cause too, another failure of a command, or a failed start."""
+"""A hardware error or failed probe, a GPU error that code can cause too, another failed command, or a failed start."""
 
-REPEATS: Mapping[FaultKind, int] = {"device": 2, "error": 3}
-"""The number of different pieces of work that must fail on a node within a day, and succeed elsewhere."""
+CORDONING: tuple[FaultKind, ...] = ("hardware", "start")
+
+HARDWARE_PLACES = 3
+"""Work that has hardware errors in this many places causes them itself. For other faults, two places suffice."""
+
+SUSPECT_ERRORS = 3
+"""A node on which this many commands in a row have failed within an hour is used last."""
+
+COMMAND_CHECK = "command"
+GPU_PROBE = "probe"
 
 OrderMode: TypeAlias = Literal["", "cordon", "drain", "release", "force"]
 """An operator's request. "force" releases a node without its check."""
@@ -45,9 +53,8 @@ class Fault(Struct, omit_defaults=True):
     Attributes:
         work: What failed within the run, such as "command" or "trial 7".
         gpus: Such as "0,1".
-        verdict: "confirmed" if the work then succeeded elsewhere, "dismissed" if the node is not at fault, and "served"
-            once the node has returned to service.
-        judged_s: Time of the verdict.
+        verdict: "dismissed" if the node is not at fault, and "served" once the node has returned to service. Release
+            0.4.0 also stored "confirmed", which counts as "open".
     """
 
     at_s: float
@@ -57,21 +64,15 @@ class Fault(Struct, omit_defaults=True):
     gpus: str = ""
     message: str = ""
     verdict: Literal["open", "confirmed", "dismissed", "served"] = "open"
-    judged_s: float = 0.0
 
     @property
     def counts(self) -> bool:
         return self.verdict in ("open", "confirmed")
 
     @property
-    def is_open_start(self) -> bool:
-        return self.kind == "start" and self.verdict == "open"
-
-    @property
-    def is_undecided(self) -> bool:
-        """True until the work succeeds. Two nodes with a GPU error each may have cleared each other wrongly."""
-        is_doubtful = self.verdict == "dismissed" and self.kind != "error" and not self.judged_s
-        return self.verdict == "open" or is_doubtful
+    def avoided_s(self) -> float:
+        """The time for which its run stays away from the node."""
+        return DAY_S if self.kind == "start" else HOUR_S
 
 
 class Order(Struct, frozen=True):
@@ -94,15 +95,18 @@ class Health(Struct, omit_defaults=True):
     """The history and the state of one node.
 
     Attributes:
-        losses_s: When it left the cluster, within an hour of the last time.
+        losses_s: When it left the cluster without notice, within an hour of the last time.
         returns_s: When its automatic cordons expired.
         probation_s: The time until which it is used last.
         cordon: The reason for its automatic cordon, or "".
         is_held: An operator has taken it out of service.
         is_returning: It returns to service unless its check fails.
         check_due_s: When its next check is due, if one is.
-        check_failure: Why its last check failed, or "".
+        check_failure: The one of `failures` that keeps it out of service, or "".
         check_problem: Why its last check had no result, or "".
+        failures: Why COMMAND_CHECK and GPU_PROBE failed last time, for each that did.
+        is_new: Its first check has not ended.
+        occupied: The GPUs whose memory a foreign process fills.
     """
 
     faults: list[Fault] = []
@@ -116,6 +120,9 @@ class Health(Struct, omit_defaults=True):
     check_due_s: float | None = None
     check_failure: str = ""
     check_problem: str = ""
+    failures: dict[str, str] = {}
+    is_new: bool = False
+    occupied: list[str] = []
 
     @property
     def is_in_service(self) -> bool:
@@ -127,47 +134,33 @@ class Health(Struct, omit_defaults=True):
         if not (self.faults or self.losses_s):
             return Blame()
 
-        def is_recent(at_s: float, first_cordon_s: float) -> bool:
-            return bool(now_s < at_s + min(DAY_S, first_cordon_s * 2 ** len(self.returns_s)))
-
-        confirmed = [fault for fault in self.faults if fault.verdict == "confirmed"]
-        for fault in reversed(confirmed):
-            same_day = (other for other in confirmed if 0 <= fault.judged_s - other.judged_s < DAY_S)
-            repeats = len({(other.run, other.work) for other in same_day if other.kind == fault.kind})
-            if repeats >= REPEATS.get(fault.kind, 1) and is_recent(fault.judged_s, CORDON_S):
-                times = (
-                    "" if fault.kind not in REPEATS else f"{repeats} failures of work that succeeded elsewhere; last, "
-                )
-                return Blame(times + describe_fault(fault), is_proven=True)
+        since_s = now_s - min(DAY_S, CORDON_S * 2 ** len(self.returns_s))
         losses = sum(at_s > self.losses_s[-1] - HOUR_S for at_s in self.losses_s)
-        if losses >= MAX_LOSSES and is_recent(self.losses_s[-1], SUSPICION_S):
+        if losses >= MAX_LOSSES and self.losses_s[-1] > since_s:
             return Blame(f"the node left the cluster {losses} times within an hour", is_proven=True)
-        for fault in reversed(self.faults):
-            if fault.kind == "hardware" and fault.verdict == "open" and now_s < fault.at_s + SUSPICION_S:
-                return Blame(describe_fault(fault))
-            if fault.is_open_start and is_recent(fault.at_s, SUSPICION_S) and self._is_unserved(fault):
-                return Blame(describe_fault(fault))
-        return Blame()
+        recent = [fault for fault in self._list_unserved() if fault.at_s > since_s]
+        return Blame(describe_fault(recent[-1])) if recent else Blame()
 
-    def _is_unserved(self, fault: Fault) -> bool:
-        """Return whether no cordon has expired since a fault."""
-        return not self.returns_s or fault.at_s > self.returns_s[-1]
+    def _list_unserved(self) -> list[Fault]:
+        """Return the faults that call for a cordon, and since which none has expired."""
+        returned_s = max(self.returns_s, default=-inf)
+        return [fault for fault in self.faults if fault.kind in CORDONING and fault.counts and fault.at_s > returned_s]
 
     def explain_suspicion(self, now_s: float) -> str:
         """Return why the node is used last, or ""."""
         for fault in reversed(self.faults):
-            if fault.counts and now_s < fault.at_s + DAY_S and (fault.kind != "error" or fault.verdict == "confirmed"):
+            if fault.counts and now_s < fault.at_s + DAY_S and fault.kind != "error":
                 return describe_fault(fault)
-        if (errors := self._count_errors(now_s)) >= REPEATS["error"]:
+        if (errors := self._count_errors(now_s)) >= SUSPECT_ERRORS:
             return f"the last {errors} commands on the node failed"
         return "the node returned to service less than a day ago" if now_s < self.probation_s else ""
 
     def list_avoiding_runs(self, now_s: float) -> set[str]:
         """Return the runs that should wait for another node, after a recent failure on this one."""
         repeats_errors = self._count_errors(now_s) > 1
-        recent = (fault for fault in self.faults if now_s < fault.at_s + (DAY_S if fault.kind == "start" else HOUR_S))
-        suspicious = (fault for fault in recent if fault.counts or fault.is_undecided)
-        return {fault.run for fault in suspicious if fault.kind != "error" or repeats_errors}
+        recent = (fault for fault in self.faults if now_s < fault.at_s + fault.avoided_s)
+        unserved = (fault for fault in recent if fault.verdict != "served")
+        return {fault.run for fault in unserved if fault.kind != "error" or (fault.counts and repeats_errors)}
 
     def _count_errors(self, now_s: float) -> int:
         return sum(fault.kind == "error" and fault.counts and now_s < fault.at_s + HOUR_S for fault in self.faults)
@@ -177,19 +170,40 @@ class Health(Struct, omit_defaults=True):
         self.losses_s = [*recent_s, now_s][-MAX_FAULTS:]
 
     def record_return(self, now_s: float) -> None:
-        """Note that the node has joined the cluster again. Relapses are most frequent in the day after that."""
+        """Note that the node has come back after a loss. Relapses are most frequent in the day after that."""
         self.probation_s = now_s + DAY_S
-        self._begin_return(now_s)
+        self.begin_return(now_s)
 
-    def record_check(self, now_s: float, failure: str = "", problem: str = "") -> None:
-        """Note the end of a check. One with a `problem` had no result, so that the previous result stands."""
-        if problem:
-            failure = self.check_failure
-        self.check_failure = failure
-        self.check_problem = problem
-        self.check_due_s = now_s + RECHECK_S if failure else None
+    def record_success(self) -> None:
+        """Note that a run has succeeded here, so that the node does not make every command fail."""
+        for fault in self.faults:
+            if fault.kind == "error" and fault.counts:
+                fault.verdict = "dismissed"
+
+    def record_check(self, now_s: float, results: Mapping[str, tuple[str, str]] = {}, started_s: float = inf) -> None:
+        """Note the end of a check.
+
+        Args:
+            results: The failure and the problem of each of its parts. After a problem, the previous result stands.
+            started_s: A check that has become due since then is still due.
+        """
+        before = self.failures or {COMMAND_CHECK: self.check_failure}  # release 0.4.0 stored only the latter
+        failures = {part: before.get(part, "") if problem else failure for part, (failure, problem) in results.items()}
+        self.failures = {part: failure for part, failure in failures.items() if failure}
+        self.check_problem = next((problem for _, problem in results.values() if problem), "")
+        if self.check_due_s is None or self.check_due_s <= started_s:
+            self.check_due_s = now_s + RECHECK_S if self.failures else None
         self.is_returning = False
-        if not failure and self.order.mode in ("release", "force"):
+        self.is_new = False
+        self.weigh_failures(())
+
+    def weigh_failures(self, ignored: Collection[str]) -> None:
+        """Set `check_failure`. An operator's check counts in any case on a node that was cordoned for a fault."""
+        is_faulty = bool(self.cordon and self._list_unserved())
+        always = [COMMAND_CHECK] if self.is_held or is_faulty else []
+        counted = (failure for part, failure in self.failures.items() if part in always or part not in ignored)
+        self.check_failure = next(counted, "")
+        if not self.check_failure and self.order.mode in ("release", "force"):
             self.is_held = False
 
     def follow_order(self, order: Order, now_s: float) -> None:
@@ -199,18 +213,20 @@ class Health(Struct, omit_defaults=True):
             return
         self.is_held = not self.is_in_service
         self.check_failure = ""
-        self._forgive(now_s, ("open", "confirmed"))
-        self._begin_return(now_s)
+        self.failures = {}
+        self._forgive(now_s)
+        self.begin_return(now_s)
         if order.mode == "force":
             self.record_check(now_s)
 
     def end_cordon(self, now_s: float) -> None:
         """End an automatic cordon whose reason has expired or was dismissed."""
-        was_at_fault = any(fault.verdict == "confirmed" or fault.is_open_start for fault in self.faults)
-        if was_at_fault or len(self.losses_s) >= MAX_LOSSES:
+        if self._list_unserved() or len(self.losses_s) >= MAX_LOSSES:
             self.returns_s = [*self.returns_s, now_s][-MAX_FAULTS:]
-        self._forgive(now_s, ("confirmed",))  # the work of an open fault may still be waiting for another node
-        self._begin_return(now_s)
+            self.probation_s = now_s + DAY_S
+        self.cordon = ""
+        self.losses_s = []
+        self.begin_return(now_s)
 
     def forget(self, now_s: float) -> None:
         """Forget what is older than MEMORY_S."""
@@ -218,15 +234,15 @@ class Health(Struct, omit_defaults=True):
         self.losses_s = [at_s for at_s in self.losses_s if now_s < at_s + MEMORY_S]
         self.returns_s = [at_s for at_s in self.returns_s if now_s < at_s + MEMORY_S]
 
-    def _forgive(self, now_s: float, verdicts: Collection[str]) -> None:
+    def _forgive(self, now_s: float) -> None:
         self.cordon = ""
         self.losses_s = []
         for fault in self.faults:
-            if fault.verdict in verdicts:
+            if fault.counts:
                 fault.verdict = "served"
                 self.probation_s = now_s + DAY_S
 
-    def _begin_return(self, now_s: float) -> None:
+    def begin_return(self, now_s: float) -> None:
         self.is_returning = True
         self.check_due_s = now_s
 
@@ -238,58 +254,45 @@ def describe_fault(fault: Fault) -> str:
     return f"run {fault.run} failed{place}: {fault.message}"
 
 
-def record_fault(nodes: Mapping[str, Health], name: str, fault: Fault) -> None:
-    """Add a fault to a node. If the same work failed in the same way elsewhere, both faults are dismissed."""
-    for other_name, other in _find_faults(nodes, fault.run, fault.work):
-        is_elsewhere = other_name != name or (other.gpus != fault.gpus and fault.kind != "error")
-        if is_elsewhere and other.kind == fault.kind and other.verdict in ("open", "dismissed"):
-            other.verdict = "dismissed"
-            fault.verdict = "dismissed"
+def record_fault(nodes: Mapping[str, Health], name: str, fault: Fault, pool_size: int) -> None:
+    """Add a fault to a node. If the same work fails in the same way in other places, all its faults are dismissed."""
     health = nodes[name]
     health.faults.append(fault)
+    same = [
+        (node, other)
+        for node, other in _find_faults(nodes, fault.run, fault.work)
+        if other.kind == fault.kind and other.verdict != "served" and other.at_s > fault.at_s - fault.avoided_s
+    ]
+    places = {(node, "" if fault.kind == "error" else other.gpus) for node, other in same}
+    if len(places) >= (HARDWARE_PLACES if fault.kind == "hardware" and pool_size >= HARDWARE_PLACES else 2):
+        for _, other in same:
+            other.verdict = "dismissed"
     is_start = fault.kind == "start"
     alike = [old for old in health.faults if (old.kind == "start") == is_start]
     if len(alike) > (MAX_START_FAULTS if is_start else MAX_FAULTS):
         # A flood of ordinary errors must not push out a hardware error.
         health.faults.remove(min(alike, key=lambda old: (old.counts, old.kind != "error")))
-    if fault.kind != "error" and fault.counts:
+    if fault.kind != "error":
         health.check_due_s = fault.at_s
 
 
-def record_success(
-    nodes: Mapping[str, Health], names: Collection[str], run: str, work: str, now_s: float, gpus: str = ""
-) -> None:
-    """Note that work has succeeded on the nodes `names`, which judges its earlier faults."""
-    for name, fault in _find_faults(nodes, run, work):
-        on_other_gpus = fault.kind != "error" and gpus and gpus != fault.gpus
-        if fault.is_undecided and (name not in names or on_other_gpus):
-            fault.verdict = "confirmed"
-            fault.judged_s = now_s
-            nodes[name].check_due_s = now_s
-        elif fault.is_undecided and gpus:
-            fault.verdict = "dismissed"
-            fault.judged_s = now_s
-    for name in nodes.keys() & names:
-        for fault in nodes[name].faults:
-            if fault.kind == "error" and fault.counts:
-                fault.verdict = "dismissed"
-
-
-def record_start(nodes: Mapping[str, Health], name: str, run: str, now_s: float) -> None:
-    """Note that a run's worker has started on a node. That clears this node, and confirms the others' faults."""
-    for other_name, fault in _find_faults(nodes, run, "start"):
-        if other_name == name and (fault.counts or fault.is_undecided):
-            fault.verdict = "dismissed"
-            fault.judged_s = now_s
-        elif fault.is_undecided:
-            fault.verdict = "confirmed"
-            fault.judged_s = now_s
-            nodes[other_name].check_due_s = now_s
+def record_start(health: Health, run: str) -> None:
+    """Note that a run's worker has started on a node, which clears the node of that run's failed starts."""
+    for fault in health.faults:
+        if fault.run == run and fault.kind == "start":
+            fault.verdict = "served"
 
 
 def _find_faults(nodes: Mapping[str, Health], run: str, work: str) -> list[tuple[str, Fault]]:
     faults = ((name, fault) for name, health in nodes.items() for fault in health.faults)
     return [(name, fault) for name, fault in faults if fault.run == run and fault.work == work]
+
+
+def list_broken_checks(pool: Sequence[Health]) -> list[str]:
+    """Return the checks that fail on all checked nodes of a pool, and thus say nothing about any of them."""
+    if len(pool) < 2:
+        return []
+    return [part for part in (COMMAND_CHECK, GPU_PROBE) if all(part in node.failures or node.is_new for node in pool)]
 
 
 def update_cordons(pool: Sequence[Health], now_s: float, max_cordoned: float = MAX_CORDONED) -> None:
@@ -298,6 +301,10 @@ def update_cordons(pool: Sequence[Health], now_s: float, max_cordoned: float = M
     Args:
         max_cordoned: The largest fraction to cordon. Unless it is 0, it allows one node. The last node always stays.
     """
+    ignored = list_broken_checks(pool)
+    for health in pool:
+        if health.failures:
+            health.weigh_failures(ignored)
     usable = [health for health in pool if not health.is_held]
     limit = min(len(usable) - 1, max(max_cordoned > 0, int(max_cordoned * len(usable))))
     blamed = []

@@ -28,7 +28,11 @@ class PeerResult(NamedTuple):
     deferred: Sequence[str] = ()
 
 
-PeerNotification: TypeAlias = PeerJoined | PeerLeft | PeerResult | None
+class ProbeEnded:
+    """Notifications that waited for a probe can be handled now."""
+
+
+PeerNotification: TypeAlias = PeerJoined | PeerLeft | PeerResult | ProbeEnded | None
 """None means an interrupt."""
 
 

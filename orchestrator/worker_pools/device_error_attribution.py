@@ -8,28 +8,33 @@ from typing import Any, NamedTuple
 from ripieno.cluster.device_errors import DeviceErrorKind, classify_device_error
 from ripieno.orchestrator.core.event_and_action_types import CONTROL, PREPARE, Cause, Failure, Result, Work
 from ripieno.orchestrator.core.objective_function_trial_requests import ENDED, RETIRED_GPU, RUN_TRIAL, STOP_TRIAL
-from ripieno.orchestrator.worker_pools.gpu_retirement import GpuRetirement, Location, Retirement
+from ripieno.orchestrator.worker_pools.gpu_retirement import (
+    MAX_HARDWARE_FAULTS,
+    Finding,
+    GpuRetirement,
+    Location,
+    Retirement,
+)
 from ripieno.orchestrator.worker_pools.worker_health_checks import FaultyGpuDetector
 
-MAX_FAULTS: Mapping[DeviceErrorKind, int] = {"hardware": 10, "device": 3}
-"""Errors after which the work is to blame in any case. A hardware error can hit all eight GPUs of a node."""
+MAX_FAULTS: Mapping[DeviceErrorKind, int] = {"hardware": MAX_HARDWARE_FAULTS, "device": 3}
+"""Errors after which the work is to blame in any case."""
 
 MAX_NODES = 3
-MAX_PROVEN_GPUS = 2
-"""The work is also to blame once it has failed on this many nodes, or on GPUs whose previous work had succeeded."""
+"""The work is also to blame once it has failed on this many nodes, in which no check has found a fault."""
 
 
 class Fault(NamedTuple):
     """One device error.
 
     Attributes:
-        was_proven: The GPU's previous work had succeeded.
+        is_confirmed: A check has found a fault.
         is_faulty: The GPU stays retired unless the work is to blame.
     """
 
     kind: DeviceErrorKind
     location: Location
-    was_proven: bool
+    is_confirmed: bool
     is_faulty: bool
     retirement: Retirement | None = None
 
@@ -48,23 +53,25 @@ class DeviceErrorAttribution:
         self._gpus = gpus
         self._detector = FaultyGpuDetector()
         self._faults: dict[str, list[Fault]] = {}  # by work that has not succeeded since
-        self._proven = set[tuple[str, tuple[int, ...]]]()  # workers and shares whose latest work succeeded
         self._shares: dict[str, tuple[int, ...]] = {}  # by trial; see `Location.share`
 
-    def judge(self, worker: str, work: Work, failure: Failure) -> Judgment:
-        """Handle a failure with the cause DEVICE_ERROR."""
-        kind = classify_device_error(failure.message)
+    def judge(self, worker: str, work: Work, failure: Failure, finding: Finding | None = None) -> Judgment:
+        """Handle a failure with the cause DEVICE_ERROR, or after which a check has failed."""
+        kind: DeviceErrorKind = "hardware" if finding else classify_device_error(failure.message)
         name = _name_work(work)
-        share = self._track_share(work)
+        share = self.track_share(work)
         if kind == "user" or not self._gpus.has_gpus(worker):
             self._release_suspects(name)
             return Judgment(failure._replace(cause=Cause.USER_ERROR))
         location = self._gpus.locate(worker, share)
-        self._gpus.record(kind, name, location, failure.message)
+        if finding is None:
+            self._gpus.record(kind, name, location, failure.message)
+        else:
+            self._gpus.record_finding(finding, name, location)
+            failure = finding.explain(failure)
         is_faulty = self._detector.record(location.device, name) or kind == "hardware"
         faults = self._faults.setdefault(name, [])
-        faults.append(Fault(kind, location, (worker, share) in self._proven, is_faulty))
-        self._proven.discard((worker, share))
+        faults.append(Fault(kind, location, finding is not None, is_faulty))
         # A search would give the trial to the same worker again, since that one is free.
         must_leave = is_faulty or work.kind == RUN_TRIAL
         is_stuck = must_leave and not self._gpus.can_retire(location)
@@ -85,14 +92,14 @@ class DeviceErrorAttribution:
         if not self._gpus.has_gpus(result.worker) or work.kind == PREPARE or work.counts in CONTROL:
             return
         params: Mapping[str, Any] = work.params
-        self._track_share(work)
+        self.track_share(work)
         if work.kind == RUN_TRIAL:
             for number in params.get("stop", ()):
-                self._note_success(f"trial {number}", result.worker)
+                self._note_success(f"trial {number}")
         if result.failure is not None:
             self._release_suspects(_name_work(work))
         elif work.kind != RUN_TRIAL or result.metrics.get(ENDED):
-            self._note_success(_name_work(work), result.worker)
+            self._note_success(_name_work(work))
 
     def add_retired_gpus(self, work: Work, result: Result) -> Result:
         """Add the metrics RETIRED_GPU to the result of a trial."""
@@ -101,7 +108,7 @@ class DeviceErrorAttribution:
         retired = {f"{RETIRED_GPU}{index}": 1.0 for index in sorted(self._gpus.list_retired_shares(result.worker))}
         return result._replace(metrics={**result.metrics, **retired})
 
-    def _track_share(self, work: Work) -> tuple[int, ...]:
+    def track_share(self, work: Work) -> tuple[int, ...]:
         """Return the work's share of its worker's GPUs, which only a trial's first work item states."""
         params: Mapping[str, Any] = work.params
         name = _name_work(work)
@@ -109,13 +116,10 @@ class DeviceErrorAttribution:
             self._shares[name] = tuple(params["gpus"])
         return self._shares.get(name, ())
 
-    def _note_success(self, name: str, worker: str) -> None:
-        share = self._shares.pop(name, ())
-        self._proven.add((worker, share))
-        if name in self._faults:
-            self._gpus.record("success", name, self._gpus.locate(worker, share))
-            self._release_suspects(name)
-            del self._faults[name]
+    def _note_success(self, name: str) -> None:
+        self._shares.pop(name, None)
+        self._release_suspects(name)
+        self._faults.pop(name, None)
 
     def _release_suspects(self, name: str, cleared: DeviceErrorKind | None = None) -> None:
         """Give back the GPUs that were retired only to move this work, and those whose error was of that kind."""
@@ -137,7 +141,7 @@ class DeviceErrorAttribution:
         places = {fault.location.device: str(fault.location) for fault in faults if fault.kind == kind}
         self._release_suspects(name, kind)
         note = f"on {', '.join(sorted(places.values()))}"
-        if len(places) > 1:
+        if len(places) > 1 and not faults[-1].is_confirmed:
             note += ", so the code is the likely cause"
         elif is_stuck:
             note += "; the run has no other GPU to try"
@@ -146,9 +150,8 @@ class DeviceErrorAttribution:
 
 def _is_work_to_blame(faults: Sequence[Fault]) -> bool:
     """Judge one work's errors of one kind."""
-    nodes = {(fault.location.host, fault.location.node_id) for fault in faults}
-    proven = {fault.location.device for fault in faults if fault.was_proven}
-    return len(faults) >= MAX_FAULTS[faults[0].kind] or len(nodes) >= MAX_NODES or len(proven) >= MAX_PROVEN_GPUS
+    nodes = {(fault.location.host, fault.location.node_id) for fault in faults if not fault.is_confirmed}
+    return len(faults) >= MAX_FAULTS[faults[0].kind] or len(nodes) >= MAX_NODES
 
 
 def _name_work(work: Work) -> str:

@@ -11,11 +11,14 @@ import structlog
 from ripieno.cluster.launchers import Launcher, Member
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
 from ripieno.cluster.worker_connections import Peer
-from ripieno.orchestrator.core.event_and_action_types import GPUS, HOST
+from ripieno.orchestrator.core.event_and_action_types import GPUS, HOST, Cause, Failure
 
 MAX_ATTEMPTS = 1000
 
-Outcome: TypeAlias = Literal["hardware", "device", "error", "start", "success"]
+MAX_HARDWARE_FAULTS = 10
+"""Free retries of one piece of work on GPUs that seem faulty. A fault can hit all eight GPUs of a node."""
+
+Outcome: TypeAlias = Literal["hardware", "probe", "occupied", "device", "error", "start", "success"]
 
 log = structlog.get_logger(__name__)
 
@@ -25,8 +28,8 @@ class Attempt(NamedTuple):
 
     Attributes:
         outcome: "hardware" is a clear hardware error or a failed audit, "device" a GPU error that code can cause too,
-            "error" another failure of a command, and "start" a worker that did not start. "success" is recorded only
-            for starts, and for work that was tried before.
+            "error" another failure of a command, and "start" a worker that did not start. "success" is one that did.
+            "probe" and "occupied" are those of a `Finding`.
         work: Names the same work across retries, such as "command" or "trial 7".
         node_id: Ray's ID of the node, or "" if it is unknown.
         gpus: The GPUs' ids on that node, such as "0,1".
@@ -37,6 +40,23 @@ class Attempt(NamedTuple):
     node_id: str
     gpus: str
     message: str
+
+
+class Finding(NamedTuple):
+    """What a check has found wrong with a worker's GPUs.
+
+    Attributes:
+        outcome: "probe" if the GPU probe failed, "occupied" if a foreign process fills their memory, and "error" if
+            the operator's check failed, which the controller knows already.
+        gpus: The GPUs concerned, or "" for all.
+    """
+
+    outcome: Outcome
+    message: str
+    gpus: str = ""
+
+    def explain(self, failure: Failure) -> Failure:
+        return failure._replace(cause=Cause.DEVICE_ERROR, message=f"{failure.message}; {self.message}")
 
 
 class Location(NamedTuple):
@@ -87,6 +107,9 @@ class GpuRetirement:
     def note_join(self, worker: str) -> None:
         self._waiting.discard(worker)
 
+    def is_connected(self, peer: Peer) -> bool:
+        return self._peers.get(peer.worker) is peer
+
     def has_gpus(self, worker: str) -> bool:
         member = self.members.get(worker)
         return member is not None and member.needs.gpu > 0
@@ -104,6 +127,20 @@ class GpuRetirement:
     def record(self, outcome: Outcome, work: str, location: Location, message: str = "") -> None:
         message = sanitize_text(message, MAX_REASON_CHARS)
         self.attempts.append(Attempt(outcome, work, location.node_id, location.gpus, message))
+
+    def record_finding(self, finding: Finding, work: str, location: Location) -> None:
+        self.record(finding.outcome, work, location._replace(gpus=finding.gpus or location.gpus), finding.message)
+
+    def leave_occupied(self, worker: str, finding: Finding) -> bool:
+        """Retire a new worker's GPUs if it can get others, and return whether it can."""
+        assert self._launcher is not None
+        location = self.locate(worker)
+        self.record_finding(finding, "start", location)
+        if not self._launcher.can_replace(worker):
+            log.warning("device_occupied", worker=worker, host=location.host, reason=finding.message)
+            return False
+        self.retire(location, finding.message)
+        return True
 
     def can_retire(self, location: Location) -> bool:
         """Return whether work that any worker can take would still have a GPU without these."""

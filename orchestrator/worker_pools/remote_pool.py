@@ -53,11 +53,18 @@ from ripieno.orchestrator.core.objective_function_trial_requests import RUN_TRIA
 from ripieno.orchestrator.errors import ValueStoreFull
 from ripieno.orchestrator.worker_pools.command_hang_detection import HangDetector
 from ripieno.orchestrator.worker_pools.command_relocation import CommandRelocation
-from ripieno.orchestrator.worker_pools.connection_event_queue import PeerJoined, PeerLeft, PeerNotifications, PeerResult
+from ripieno.orchestrator.worker_pools.connection_event_queue import (
+    PeerJoined,
+    PeerLeft,
+    PeerNotifications,
+    PeerResult,
+    ProbeEnded,
+)
 from ripieno.orchestrator.worker_pools.device_error_attribution import DeviceErrorAttribution
 from ripieno.orchestrator.worker_pools.export_storage import ExportStorage
 from ripieno.orchestrator.worker_pools.federated_result_checks import Inspect, check_site_result
-from ripieno.orchestrator.worker_pools.gpu_retirement import GpuRetirement
+from ripieno.orchestrator.worker_pools.gpu_probing import GpuProbing, Released
+from ripieno.orchestrator.worker_pools.gpu_retirement import Finding, GpuRetirement
 from ripieno.orchestrator.worker_pools.gradient_corruption_detection import GradientAuditor, Verdict
 from ripieno.orchestrator.worker_pools.pending_request_timeouts import OutstandingAssignments
 from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_to_proto
@@ -96,7 +103,8 @@ class RemotePool:
     within the server's `GRACE_S` without any loss or event; after that, or as a new process, the worker joins again.
     Only the latest process of a name counts. A launched worker that exceeds a timeout is killed and leaves with
     TIMEOUT. A persistent straggler is restarted on another node. A worker is also restarted after a device error, and
-    moved off a GPU that is suspected or fails an audit; see `DeviceErrorAttribution` and `CommandRelocation`.
+    moved off a GPU that is suspected or fails an audit; see `GpuProbing`, `DeviceErrorAttribution` and
+    `CommandRelocation`.
 
     Control work bypasses a worker's queue. A member of a collective exchange that misses heartbeats stays present, but
     its part of the exchange fails with SILENT so that the others can continue.
@@ -180,6 +188,7 @@ class RemotePool:
         self._launching = Lock()  # set_members() may race with close()
         self._has_launched = False
         self.closed = ThreadEvent()
+        self._probing = GpuProbing(launcher, self._gpus, lambda: self._notifications.put(ProbeEnded()), self.closed)
         self._server = SessionServer(run, folder, self._notifications, heartbeat_s=heartbeat_s, host=host, sites=sites)
         self.endpoint, self.sites_at = self._server.endpoint, self._server.sites_at
 
@@ -319,7 +328,7 @@ class RemotePool:
         for assignment in assignments:
             self._outstanding.add(assignment)
             if assignment.work.kind == COMMAND:
-                self._command.note_start(assignment.worker, assignment.work)
+                self._command.note_start(assignment.worker)
             peer = self._peers[assignment.worker]
             sent = assignment if peer.shares else self.exports.add_folder(assignment)
             batches.setdefault(peer, []).append(assignment_to_proto(sent))
@@ -381,10 +390,36 @@ class RemotePool:
         if self.hang_detector is not None:
             ends_s.append(self.hang_detector.next_check_s)
         notifications = self._notifications.drain(min((end_s for end_s in ends_s if end_s is not None), default=None))
-        events = [event for item in notifications if item is not None for event in self._convert_notification(item)]
+        events: list[Event] = []
+        for item in notifications:
+            if isinstance(item, PeerJoined | PeerLeft | PeerResult):
+                events += self._convert_released(self._screen(item))
+        events += self._convert_released(self._probing.release())
         events += [*self._fail_overdue(), *self._fail_silent()]
         events = self._watch_command(events)
         return [*map(_sanitize_event, self._take_audits(events))], None in notifications
+
+    def _screen(self, notification: PeerJoined | PeerLeft | PeerResult) -> list[Released]:
+        """Return the notifications that wait for no probe; see `GpuProbing`."""
+        if not isinstance(notification, PeerResult):
+            return self._probing.pass_on(notification)
+        result = notification.result
+        if (item := self._outstanding.by_key.get((result.work_id, result.attempt))) is None:
+            return []  # already timed out or failed
+        share = self._device_errors.track_share(item.work) if self._gpus.has_gpus(item.worker) else ()
+        return self._probing.pass_on(notification, share)
+
+    def _convert_released(self, released: Sequence[Released]) -> list[Event]:
+        events = []
+        for notification, finding in released:
+            if isinstance(notification, PeerResult):
+                events += self._convert_result(notification, finding)
+                continue
+            events += self._convert_notification(notification)
+            worker = notification.peer.worker
+            if finding is not None and self._gpus.leave_occupied(worker, finding):
+                events += self._remove_peer(worker, Cause.PREEMPTED, finding.message)
+        return events
 
     def _watch_command(self, events: list[Event]) -> list[Event]:
         """Give the hang detector its results and send its work. Return the other events."""
@@ -440,7 +475,7 @@ class RemotePool:
             self._exits_changed.notify_all()
         self._server.dismiss(member, f"its process {reason}")
 
-    def _convert_notification(self, notification: PeerJoined | PeerLeft | PeerResult) -> list[Event]:
+    def _convert_notification(self, notification: PeerJoined | PeerLeft) -> list[Event]:
         peer = notification.peer
         if isinstance(notification, PeerJoined):
             log.info("worker_joined", worker=peer.worker, role=peer.role, shares_memory=peer.shares)
@@ -451,18 +486,16 @@ class RemotePool:
                 self._exits.pop(peer.worker, None)  # from an earlier process that never connected
             remote = not peer.site and peer.labels.get(HOST, gethostname()) != gethostname()
             return [Joined(peer.worker, peer.slots, peer.role, peer.labels | ({REMOTE: "true"} if remote else {}))]
-        if isinstance(notification, PeerLeft):
-            if self._peers.get(peer.worker) is not peer:
-                return []  # its process was already killed
-            if notification.reason == SCALED_DOWN or (peer.role == RANK and notification.reason == FINISHED):
-                return self._remove_peer(peer.worker, Cause.PREEMPTED, notification.reason)
-            on_lost_node = not peer.site and self._launcher is not None and self._launcher.is_node_lost(peer.worker)
-            return self._remove_peer(
-                peer.worker, Cause.LOST_NODE if on_lost_node else Cause.LOST_WORKER, notification.reason
-            )
-        return self._convert_result(notification)
+        if self._peers.get(peer.worker) is not peer:
+            return []  # its process was already killed
+        if notification.reason == SCALED_DOWN or (peer.role == RANK and notification.reason == FINISHED):
+            return self._remove_peer(peer.worker, Cause.PREEMPTED, notification.reason)
+        on_lost_node = not peer.site and self._launcher is not None and self._launcher.is_node_lost(peer.worker)
+        return self._remove_peer(
+            peer.worker, Cause.LOST_NODE if on_lost_node else Cause.LOST_WORKER, notification.reason
+        )
 
-    def _convert_result(self, notification: PeerResult) -> list[Event]:
+    def _convert_result(self, notification: PeerResult, finding: Finding | None) -> list[Event]:
         """ValueStoreFull is raised instead of reported: if journaled, it would fail every resume."""
         peer, result = notification.peer, notification.result
         if result.failure is not None and result.failure.cause is Cause.NO_ROOM and not peer.site:
@@ -475,10 +508,10 @@ class RemotePool:
         if self.hang_detector is not None:
             self.hang_detector.note_result(work, result)
         if work.kind == COMMAND:
-            result = self._command.take_result(result)
+            result = self._command.take_result(result, finding)
         elif not peer.site:
-            if result.failure is not None and result.failure.cause is Cause.DEVICE_ERROR:
-                return self._handle_device_error(assignment, result, result.failure)
+            if result.failure is not None and (finding or result.failure.cause is Cause.DEVICE_ERROR):
+                return self._handle_device_error(assignment, result, result.failure, finding)
             self._device_errors.observe(work, result)
             result = self._device_errors.add_retired_gpus(work, result)
         if work.kind == LEASE and result.failure is not None and result.failure.cause is Cause.TIMEOUT:
@@ -511,9 +544,11 @@ class RemotePool:
             self.add_record(result.worker, record, None)
         return result
 
-    def _handle_device_error(self, item: Assignment, result: Result, error: Failure) -> list[Event]:
+    def _handle_device_error(
+        self, item: Assignment, result: Result, error: Failure, finding: Finding | None
+    ) -> list[Event]:
         """Fail the work, and end its worker if that must move or cannot use its device any more."""
-        failure, is_moving = self._device_errors.judge(item.worker, item.work, error)
+        failure, is_moving = self._device_errors.judge(item.worker, item.work, error, finding)
         failed = self._make_failure(item, failure)
         if item.work.kind == RUN_TRIAL:  # it ran in a process of its own
             failed = self._device_errors.add_retired_gpus(item.work, result._replace(failure=failure))

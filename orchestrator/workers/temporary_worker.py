@@ -38,8 +38,10 @@ from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
 from ripieno.orchestrator.user_code.import_path import add_import_paths, list_user_folders
+from ripieno.orchestrator.worker_pools.connection_event_queue import PeerJoined, PeerLeft, PeerResult
 from ripieno.orchestrator.worker_pools.executor_interface import ONLY_OUTPUTS, Execute, WorkFailed
-from ripieno.orchestrator.worker_pools.gpu_retirement import Location
+from ripieno.orchestrator.worker_pools.gpu_probing import Released
+from ripieno.orchestrator.worker_pools.gpu_retirement import Finding, Location
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.workers.borrowed_resources import active_loan
 from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
@@ -100,6 +102,12 @@ class _Pool(RemotePool):
     def locate(self, worker: str) -> Location:
         return self._gpus.locate(worker)
 
+    def probe(self, location: Location) -> Finding | None:
+        return self._probing.probe(location) if self._gpus.has_gpus(location.worker) else None
+
+    def _screen(self, notification: PeerJoined | PeerLeft | PeerResult) -> list[Released]:
+        return [Released(notification)]  # the worker cannot move, so its user decides what a fault means
+
     def died(self, member: str, reason: str) -> None:
         self.exit_reason = reason
         super().died(member, reason)
@@ -119,6 +127,11 @@ class SingleWorker:
         self._pool, self.folder, self.gpu = pool, folder, gpu
         self.location = location
         self._ids = count(FIRST_CALL_ID)
+
+    def find_gpu_fault(self) -> str:
+        """Probe the worker's GPUs, and return what is wrong with them, or ""."""
+        finding = self._pool.probe(self.location)
+        return f"{finding.message} (on {self.location})" if finding else ""
 
     def call(
         self, function: Callable[..., T], *args: Any, inputs: Collection[Ref] = (), work_id: int | None = None

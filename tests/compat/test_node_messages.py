@@ -31,6 +31,7 @@ REQUESTS = {
 REPLIES = {
     "forkserver.client:ChildEnded": "status error",
     "forkserver.client:ForkServerUnavailable": "name problem",
+    "gpu_probe:ProbeResult": "check occupied",
     "host_usage:GpuUsage": "id busy_percent memory_bytes memory_percent",
     "host_usage:HostUsage": "host cpu_percent memory_bytes memory_percent gpus gpu_share",
     "launchers.code_shipping:CodeUnavailable": "folder problem",
@@ -42,6 +43,7 @@ CALLS = {
     "check_engine": "address",
     "end": "id_",
     "node": "",
+    "probe": "share is_exclusive memory_only",
     "run": "id_ fork_server member path code peer_addresses after",
     "sample_usage": "reserved_gpus",
     "send_signal": "id_ number",

@@ -82,9 +82,10 @@ class Team:
         self._stack = stack
         self._options = options
 
-    def add_node(self, name, gpus=1, cpus=2):
+    def add_node(self, name, gpus=1, cpus=2, **variables):
         with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("NODE", name)
+            for variable, value in {"NODE": name, **variables}.items():
+                patch.setenv(variable, value)
             resources = {**NODE, "num_cpus": cpus, "num_gpus": gpus}
             self.nodes[name] = self.cluster.add_node(**resources, labels={"host": name}, include_log_monitor=False)
 
@@ -95,6 +96,7 @@ class Team:
         self.controller = self._stack.enter_context(command)
         eventually(lambda: "listening at" in command.read_output() or command.poll() is not None)
         eventually(lambda: self.nodes.keys() <= self.list_states().keys())
+        eventually(lambda: "checking" not in self.list_states().values())
 
     def submit(self, name, script="", gpu=1, **spec):
         work = {"command": {"args": ["sh", "-c", script], "retries": 0}} if script else {}
@@ -151,7 +153,7 @@ def read_tries(run):
 
 @pytest.mark.parametrize("is_search_first", [True, pytest.param(False, marks=pytest.mark.soak)])
 def test_all_work_finishes_beside_a_faulty_node_which_returns_only_after_its_check(tmp_path, is_search_first):
-    check = f"echo no GPU on $NODE; [ -e {tmp_path}/repaired ]"
+    check = f"echo no GPU on $NODE; [ -e {tmp_path}/repaired ] || [ $NODE != n3 ] || ! ls {tmp_path}/*.tries >/dev/null"
     with start_team(tmp_path, [1, 1, 1, 1], "--node-check", check) as team:
         search = {"objective": "node_work:score", "metric": "loss", "method": "grid", "workers": 4}
         search["space"] = {"x": {"choice": [*range(40)]}}

@@ -102,14 +102,15 @@ def count_statuses(ran):
 def test_a_command_without_retries_leaves_a_faulty_node(run, args):
     ran = run("place[0] == first[0]", ECC, command=args)
     assert ran.outcome.outcome == "done", ran.outcome.reason
-    assert ran.attempts == list(zip(["hardware", "success"], ran.places, strict=True))
+    assert ran.attempts == [("hardware", ran.places[0])]
+    assert len(ran.places) == 2
 
 
 @soak
 def test_only_the_faulty_node_of_a_gang_is_blamed(run):
     ran = run("place == first", ECC, command={"args": COMMAND, "workers": 2})
     assert ran.outcome.outcome == "done", ran.outcome.reason
-    assert [outcome for outcome, _ in ran.attempts] == ["hardware", "success", "success"]
+    assert [outcome for outcome, _ in ran.attempts] == ["hardware"]
     assert ran.attempts[0][1] == ran.places[0]
 
 
@@ -138,7 +139,8 @@ def test_an_alert_is_withdrawn_when_output_resumes(run):
 
 def test_an_ordinary_retry_moves_to_another_node(run):
     ran = run("place[0] == first[0]", "no data", command={"args": COMMAND, "retries": 1})
-    assert ran.attempts == list(zip(["error", "success"], ran.places, strict=True))
+    assert (ran.outcome.outcome, len(ran.places)) == ("done", 2)
+    assert ran.attempts == [("error", ran.places[0])]
     assert not ran.events["device_retired"]
 
 
@@ -163,7 +165,7 @@ def test_running_out_of_memory_gets_no_free_retry_and_blames_no_node(run):
 def test_a_faulty_gpu_costs_a_search_one_attempt_and_no_trial(run, needs, options):
     ran = run("place == first", ECC, needs, search=make_search(**options))
     assert count_statuses(ran) == {"done": 8}
-    assert [outcome for outcome, _ in ran.attempts] == ["hardware", "success"]
+    assert [outcome for outcome, _ in ran.attempts] == ["hardware"]
     assert ran.attempts[0][1] == ran.places[0]
 
 

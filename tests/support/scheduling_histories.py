@@ -217,7 +217,10 @@ class History(SimulatedCluster):
             for queued in [queued for queued in self.queue.values() if node.name in queued.entry.placement.nodes][:1]:
                 kind = self.random.choice(["hardware", "device"])
                 node_health.record_fault(
-                    self.health, node.name, node_health.Fault(self.now_s, kind, queued.entry.run, "command")
+                    self.health,
+                    node.name,
+                    node_health.Fault(self.now_s, kind, queued.entry.run, "command"),
+                    len(self.health),
                 )
                 self.evict(queued, node.name, self.random.randint(0, 1))
         elif draw < 0.53:
@@ -244,8 +247,8 @@ class History(SimulatedCluster):
         self.schedule()
         self.advance(self.now_s + STEP_S)
         for name in sorted(self.plan.slots.keys() - self.queue.keys()):
-            nodes = {slot.node for slot in self.plan.slots[name]}
-            node_health.record_success(self.health, nodes, name, "command", self.now_s)
+            for slot in self.plan.slots[name]:
+                self.health[slot.node].record_success()
 
     def decide(self, cluster):
         avoiding = {name: health.list_avoiding_runs(self.now_s) for name, health in self.health.items()}

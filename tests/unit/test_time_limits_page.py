@@ -40,8 +40,7 @@ ROWS = {
     "Uploaded code": "uploaded_code_store.CLAIM_S run_deletion.SWEEP_S run_deletion.DAY_S",
     "Webhook": "webhooks.RETRY_DELAYS_S",
     "Node's fault": (
-        "run_scheduling_pass.PROVEN_S node_health.RECHECK_S node_health.SUSPICION_S node_health.CORDON_S "
-        "node_health.HOUR_S node_health.DAY_S node_health.MEMORY_S"
+        "node_health.RECHECK_S node_health.CORDON_S node_health.HOUR_S node_health.DAY_S node_health.MEMORY_S"
     ),
     "MLflow": "mlflow_sync.TIMEOUT_S request_timeouts.UPLOAD_TIMEOUT_S",
     "`ripieno doctor`": "doctor_scripts.REPLACEMENT_S doctor_test_runs.TIMEOUT_S",

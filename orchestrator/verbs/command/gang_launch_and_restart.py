@@ -14,6 +14,7 @@ from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
     ADDRESS,
     COMMAND,
+    CONFIRMED_FAULT,
     FIND_PORT,
     GRACE,
     JOIN,
@@ -47,7 +48,7 @@ MAX_LOSSES, HEALTHY_S = 10, 600.0
 """The run fails after losing a worker MAX_LOSSES times in a row, each within HEALTHY_S of a start."""
 
 FREE_RETRIES = 2
-"""Restarts on other GPUs after device errors. Further device errors are the command's own failures."""
+"""Restarts on other GPUs after device errors that no check confirms. Further ones are the command's own failures."""
 
 FAULTS_FORGOTTEN_S = 86_400.0
 """A start that lasts this long renews the free retries."""
@@ -77,6 +78,7 @@ class CommandState(Struct):
     hangs: int = 0
     changes_gpus: bool = False  # before the next start
     saving_start: int = -1  # the latest start whose nodes were told that any rank saves
+    confirmed_start: int = -1  # the latest start in which a check has found a fault
 
 
 class GangRestarts(Strategy):
@@ -179,6 +181,8 @@ class GangRestarts(Strategy):
                 del state.running[node := work.place.worker]
                 state.replacing = [worker for worker in state.replacing if worker != node]
                 self._note_given_up(result.metrics)
+                if CONFIRMED_FAULT in result.metrics:
+                    state.confirmed_start = state.starts - 1
                 if result.failure is None:
                     state.succeeded += 1
                     state.done.append(node)
@@ -245,8 +249,10 @@ class GangRestarts(Strategy):
 
     def _count_device_error(self, failure: Failure, code: int) -> None:
         state = self.state
-        state.device_errors += 1
-        if state.device_errors <= FREE_RETRIES:
+        is_confirmed = state.confirmed_start == state.starts - 1
+        if not is_confirmed:
+            state.device_errors += 1
+        if is_confirmed or state.device_errors <= FREE_RETRIES:
             state.changes_gpus = True
             self._announce_restart(f"{failure.message}; trying other GPUs, which does not count as a retry")
         else:

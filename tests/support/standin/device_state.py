@@ -6,12 +6,16 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import torch
 
 NAME = "standin"
 CPU_RNG, MEMORY_BYTES, MODEL_NAME = "STANDIN_CPU_RNG", "STANDIN_MEMORY_BYTES", "STANDIN_MODEL_NAME"
 """Environment variables; see `make_environment`."""
+
+FAULTS = "BREAKABLE_GPUS"
+"""Environment variable; see `tests.support.breakable_gpus`."""
 
 
 @dataclass(eq=False)
@@ -42,6 +46,8 @@ class DeviceState:
             if not is_available():
                 raise RuntimeError(f"No {NAME} GPUs are available")
             self.owner_pid = pid
+            for gpu in os.environ.get("CUDA_VISIBLE_DEVICES", "0").split(","):
+                self.error = self.error or _read_fault(f"broken-{gpu}") or ""
         if self.error:
             raise torch.AcceleratorError(f"{NAME} error: {self.error}")
 
@@ -65,7 +71,15 @@ state = DeviceState()
 
 def is_available() -> bool:
     """Like CUDA, the device is hidden by an empty CUDA_VISIBLE_DEVICES."""
+    if not state.owner_pid and _read_fault("broken") is not None:
+        return False
     return os.environ.get("CUDA_VISIBLE_DEVICES") not in ("", "-1")
+
+
+def _read_fault(name: str) -> str | None:
+    if FAULTS in os.environ and (file := Path(os.environ[FAULTS], name)).exists():
+        return file.read_text()
+    return None
 
 
 def get_capacity_bytes() -> int:

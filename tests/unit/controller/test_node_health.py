@@ -9,12 +9,12 @@ import pytest
 from prometheus_client import REGISTRY
 
 from ripieno.cluster.launchers import ResourceRequest
-from ripieno.cluster.launchers.node_check import CheckResult, NodeCheck
+from ripieno.cluster.launchers.node_check import CheckResult, NodeCheck, NodeReport
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller.cluster_capacity import drop_replaced_nodes
+from ripieno.orchestrator.controller.node_check_scheduling import PAUSE_S
 from ripieno.orchestrator.controller.node_table import load_nodes
-from ripieno.orchestrator.controller.run_scheduling_pass import PROVEN_S
-from ripieno.orchestrator.scheduling.node_health import CORDON_S, DAY_S, RECHECK_S, SUSPICION_S
+from ripieno.orchestrator.scheduling.node_health import CORDON_S, DAY_S, RECHECK_S
 from ripieno.orchestrator.ui.run_data_cache import Source
 from ripieno.protos import controller_pb2 as pb
 from tests.support.message_assertions import Mentions
@@ -65,15 +65,30 @@ def read_notifications(queue):
 
 
 class Checks:
-    def __init__(self):
-        self.started = []
+    """Checks that end when the test says so. The first one of each node passes at once, unless it is `manual`."""
 
-    def __call__(self, name, node_id):
-        self.started.append(Future())
-        return self.started[-1]
+    def __init__(self, *, manual=False):
+        self.requests = []
+        self.started = {}
+        self._manual = manual
+
+    def __call__(self, requests):
+        self.requests += requests
+        for request in requests:
+            report = Future()
+            if self.started.pop(request.name, None) is None and not self._manual:
+                report.set_result(NodeReport())
+            self.started[request.name] = report
+        return [self.started[request.name] for request in requests]
 
     def end(self, cluster, **result):
-        self.started[-1].set_result(CheckResult(**result))
+        """End the latest check with this result of the operator's command."""
+        cluster.settle(PAUSE_S)
+        self.report(cluster, **{self.requests[-1].name: NodeReport(CheckResult(**result))})
+
+    def report(self, cluster, **reports):
+        for name, report in reports.items():
+            self.started[name].set_result(report)
         cluster.settle()
 
 
@@ -114,47 +129,34 @@ def test_scripts_that_fail_everywhere_keep_no_node_out_of_service(queue, outcome
         assert not list_states(cluster)
 
 
-@pytest.mark.parametrize(("outcome", "repeats"), [("device", 2), ("error", 3)])
-def test_a_node_is_cordoned_once_enough_work_that_failed_there_has_succeeded_elsewhere(queue, outcome, repeats):
+@pytest.mark.parametrize("outcome", ["device", "error"])
+def test_errors_that_code_can_cause_only_make_a_node_the_last_choice(queue, outcome):
     cluster = NodeCluster(queue, 1, 1)
-    for run in map(str, range(repeats)):
-        assert list_states(cluster).get("a") != "cordoned"
+    for run in "123":
         start(cluster, run, on="a")
         queue.change(run, kind="GPU")
         fail(cluster, run, outcome)
         assert cluster.places == {run: "b"}
         finish(cluster, run)
-    assert list_states(cluster) == {"a": "cordoned"}
+    assert list_states(cluster) == {"a": "suspect"}
 
 
 def test_a_check_that_always_hangs_keeps_no_node_out_of_service(queue):
-    cluster = NodeCluster(queue, 1, 2, start_check=(checks := Checks()))
+    cluster = NodeCluster(queue, 1, 2, checks=(checks := Checks()))
     start(cluster, "run", on="a")
     fail(cluster, "run")
     for _ in range(2):
         checks.end(cluster, problem="it hung")
-        cluster.settle(SUSPICION_S)
+        cluster.settle(CORDON_S)
     assert (cluster.places, "it hung" in load_nodes(queue)["a"].status.reason) == ({"run": "a"}, True)
 
 
-def test_two_faulty_nodes_do_not_clear_each_other_for_good(queue):
+def test_two_faulty_nodes_do_not_clear_each_other(queue):
     cluster = NodeCluster(queue, *[1] * 8)
     start(cluster, "run")
     faulty = {fail(cluster, "run"), fail(cluster, "run")}
     assert cluster.places["run"] not in faulty
-    cluster.settle(PROVEN_S)
     assert list_states(cluster) == dict.fromkeys(faulty, "cordoned")
-
-
-def test_a_success_after_the_first_cordon_has_expired_still_counts(queue):
-    cluster = NodeCluster(queue, 1, 1)
-    start(cluster, "busy", on="b")
-    start(cluster, "run")
-    fail(cluster, "run")
-    cluster.settle(SUSPICION_S)
-    finish(cluster, "busy")
-    finish(cluster, "run")
-    assert list_states(cluster) == {"a": "cordoned"}
 
 
 def test_retries_with_no_other_node_keep_their_place(queue):
@@ -205,7 +207,7 @@ def test_one_user_who_reports_a_hardware_error_on_every_node_cannot_empty_the_cl
         start(cluster, node.name, on=node.name)
         fail(cluster, node.name)
     assert [*list_states(cluster).values()].count("cordoned") == cordoned
-    cluster.settle(SUSPICION_S)
+    cluster.settle(CORDON_S)
     assert len(cluster.places) == nodes
 
 
@@ -216,7 +218,7 @@ def test_the_last_node_keeps_a_spare_gpu_while_one_is_faulty(queue):
     for run in "123":
         start(cluster, run)
     assert len(cluster.places) == 3
-    cluster.settle(SUSPICION_S)
+    cluster.settle(CORDON_S)
     assert len(cluster.places) == 4
 
 
@@ -226,13 +228,24 @@ def test_a_node_that_comes_and_goes_is_cordoned_until_it_stays(queue):
         cluster.settle()
         assert list_states(cluster).get("b") != "cordoned"
         node = cluster.nodes.pop()
+        cluster.lost.add(node.id)
         cluster.settle()
         assert list_states(cluster) == {"b": "absent"}
         cluster.nodes.append(node._replace(id=str(number)))
     cluster.settle()
     assert list_states(cluster) == {"b": "cordoned"}
-    cluster.settle(SUSPICION_S)
+    cluster.settle(CORDON_S)
     assert list_states(cluster) == {"b": "suspect"}
+
+
+def test_a_node_that_an_autoscaler_stops_and_starts_stays_ready(queue):
+    cluster = NodeCluster(queue, 1, 1)
+    for number in range(4):
+        cluster.settle(300)
+        assert not list_states(cluster)
+        node = cluster.nodes.pop()
+        cluster.settle(300)
+        cluster.nodes.append(node._replace(id=str(number)))
 
 
 def test_a_dead_raylet_that_ray_still_lists_gives_way_to_its_successor():
@@ -247,9 +260,8 @@ def test_a_dead_raylet_that_ray_still_lists_gives_way_to_its_successor():
 
 
 def test_a_check_runs_after_a_fault_and_keeps_the_node_out_until_it_passes(queue):
-    cluster = NodeCluster(queue, 1, 2, start_check=(checks := Checks()))
+    cluster = NodeCluster(queue, 1, 2, checks=(checks := Checks()))
     start(cluster, "run")
-    assert not checks.started
     fail(cluster, "run", "device")
     for result in ({"failure": "Xid 48"}, {"problem": "it hung"}, {"failure": "Xid 48"}):
         checks.end(cluster, **result)
@@ -270,18 +282,18 @@ def test_a_check_runs_after_a_fault_and_keeps_the_node_out_until_it_passes(queue
     ],
 )
 def test_a_check_passes_fails_or_has_no_result(command, failure, problem):
-    assert NodeCheck(command, 60).start(None, "a; b", "").result() == (failure, problem)
+    assert NodeCheck(command, 60).run_here("a; b") == (failure, problem)
 
 
 def test_a_check_that_hangs_is_killed_with_its_children(tmp_path):
-    result = NodeCheck("sleep 900 & echo $! > pid; wait", 1).start(None, "a", "").result()
+    result = NodeCheck("sleep 900 & echo $! > pid; wait", 1).run_here("a")
     assert (result.failure, bool(result.problem)) == ("", True)
     pid = int((tmp_path / "pid").read_text())
     wait_until(lambda: all(one.pid != pid or one.info["status"] == "zombie" for one in psutil.process_iter(["status"])))
 
 
 def test_operators_cordon_drain_and_release_single_nodes(controlled):
-    cluster = NodeCluster(controlled.queue, 2, 4, start_check=(checks := Checks()))
+    cluster = NodeCluster(controlled.queue, 2, 4, checks=(checks := Checks()))
     start(cluster, "first", preemptible=False)
     assert ripieno("controller", "cordon", "a", "nope") == (2, "", Mentions("nope"))
     with pytest.raises(Refused, match="operate"):

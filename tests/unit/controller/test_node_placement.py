@@ -30,11 +30,13 @@ POLICIES = ["goodput", "fifo", "las", "backfill"]
 class NodeCluster(Cluster):
     """Nodes a, b, c, … with these numbers of GPUs."""
 
-    def __init__(self, queue, *gpus, start_check=None, **options):
+    def __init__(self, queue, *gpus, checks=None, **options):
         self.queue = queue
         self.nodes = [make_node(name, gpu=count) for name, count in zip("abcdefgh", gpus, strict=False)]
         capacity = count_pools(node.total for node in self.nodes)
-        super().__init__(queue, capacity, nodes=NodeSettings(self.nodes, start_check=start_check), **options)
+        self.lost = set()
+        settings = NodeSettings(self.nodes, start_checks=checks, check_s=60.0 if checks else 0.0, lost=self.lost)
+        super().__init__(queue, capacity, nodes=settings, **options)
 
     def submit(self, run, gpus=1, on="", **fields):
         fields = {"spec": COMMAND, "submitted_s": self.now_s, "since_s": self.now_s, **fields}

@@ -11,7 +11,7 @@ from ripieno.orchestrator.cli.interrupt_handling import Interrupts
 from ripieno.orchestrator.client.run_status import DesiredState
 from ripieno.orchestrator.controller.engine_processes import EngineExit
 from ripieno.orchestrator.controller.run_transitions import MAX_FAILED_STARTS, MAX_STOPPED_STARTS
-from ripieno.orchestrator.scheduling.node_health import CORDON_S, HOUR_S, SUSPICION_S
+from ripieno.orchestrator.scheduling.node_health import CORDON_S, HOUR_S
 from ripieno.orchestrator.workers.start_report import BEGUN, StartReport
 from ripieno.protos import controller_pb2 as pb
 from tests.unit.controller.test_node_health import finish, list_states, start
@@ -73,13 +73,11 @@ def test_a_run_waits_for_a_busy_node_rather_than_return_to_one_that_starts_nothi
     start(cluster, "run", spec=ONCE, retries=0)
     node = time_out(cluster)
     assert list_states(cluster) == {node: "cordoned"}
-    for seconds in (SUSPICION_S, 6 * HOUR_S):
+    for seconds in (CORDON_S, 6 * HOUR_S):
         cluster.settle(seconds)
         assert (list_states(cluster), queue.get("run").status) == ({node: "suspect"}, "waiting")
     finish(cluster, "busy")
-    report_start(cluster)
-    cluster.settle(CORDON_S)
-    assert list_states(cluster) == {node: "cordoned"}
+    assert cluster.places["run"] != node
 
 
 def test_a_later_start_on_the_same_node_clears_it(queue):

@@ -9,7 +9,6 @@ import pytest
 from ripieno.orchestrator.controller import remote_command_service, uploaded_code_store
 from ripieno.orchestrator.controller.node_table import load_nodes
 from ripieno.orchestrator.controller.run_deletion import SWEEP_S, PackageSweep, Retention
-from ripieno.orchestrator.controller.run_scheduling_pass import PROVEN_S
 from ripieno.orchestrator.controller.run_transitions import STOP_GRACE_S
 from ripieno.orchestrator.scheduling.node_health import (
     CORDON_S,
@@ -17,11 +16,9 @@ from ripieno.orchestrator.scheduling.node_health import (
     HOUR_S,
     MEMORY_S,
     RECHECK_S,
-    SUSPICION_S,
     Fault,
     Health,
     record_fault,
-    record_success,
     update_cordons,
 )
 from tests.support.virtual_clock import VirtualClock
@@ -45,18 +42,16 @@ class Pool:
         self.checks = 0
         self._runs = map(str, count())
 
-    def fail(self, kind, *, succeeds_elsewhere=True):
+    def fail(self, kind):
         run = next(self._runs)
-        record_fault(self.nodes, "faulty", Fault(self.now_s, kind, run, "command"))
-        if succeeds_elsewhere:
-            record_success(self.nodes, ["sound"], run, "command", self.now_s)
+        record_fault(self.nodes, "faulty", Fault(self.now_s, kind, run, "command"), 2)
 
     def wait(self, duration_s):
         """Let time pass, and return the part of it in which the node was cordoned."""
         cordoned_s = 0.0
         for _ in range(round(duration_s / TICK_S)):
             if self.node.check_due_s is not None and self.node.check_due_s <= self.now_s:
-                self.node.record_check(self.now_s, self.check_failure)
+                self.node.record_check(self.now_s, {"command": (self.check_failure, "")})
                 self.checks += 1
             update_cordons([*self.nodes.values()], self.now_s)
             self.node.forget(self.now_s)
@@ -68,43 +63,29 @@ class Pool:
         return sum(iter(lambda: self.wait(TICK_S), 0.0))
 
 
-@pytest.mark.parametrize(("kind", "faults"), [("hardware", 1), ("device", 2), ("error", 3)])
-def test_cordons_double_up_to_a_day_and_start_afresh_after_a_sound_week(kind, faults):
+@pytest.mark.parametrize("kind", ["hardware", "start"])
+def test_cordons_double_up_to_a_day_and_start_afresh_after_a_sound_week(kind):
     pool = Pool()
     for _ in TURNS:
         lengths_h = []
-        for _ in range(7):
-            for _ in range(faults):
-                assert not pool.wait(2 * HOUR_S)
-                pool.fail(kind)
+        for _ in range(9):
+            assert not pool.wait(2 * HOUR_S)
+            pool.fail(kind)
             lengths_h.append(pool.measure_cordon_s() / HOUR_S)
-        assert lengths_h == [1, 2, 4, 8, 16, 24, 24]
+        assert lengths_h == [0.25, 0.5, 1, 2, 4, 8, 16, 24, 24]
         assert pool.node.explain_suspicion(pool.now_s + DAY_S - HOUR_S)
         assert not pool.node.explain_suspicion(pool.now_s + DAY_S)
         assert not pool.wait(MEMORY_S)
 
 
-@pytest.mark.parametrize(("gap_s", "cordon_s"), [(DAY_S - TICK_S, CORDON_S), (DAY_S + TICK_S, 0)])
-def test_two_device_errors_give_a_whole_cordon_only_within_a_day(gap_s, cordon_s):
+def test_nightly_losses_do_not_lengthen_a_nodes_next_cordon():
     pool = Pool()
-    for _ in TURNS:
-        pool.fail("device")
-        assert not pool.wait(gap_s)
-        pool.fail("device")
-        assert pool.wait(MEMORY_S + DAY_S) == cordon_s
-
-
-def test_unproven_errors_do_not_lengthen_the_next_cordon_of_a_node_that_restarts_each_night():
-    pool = Pool()
-    for _ in TURNS:
-        for _ in range(3):
-            pool.node.record_loss(pool.now_s)
-            assert not pool.wait(DAY_S)
-        pool.fail("hardware", succeeds_elsewhere=False)
-        assert pool.node.list_avoiding_runs(pool.now_s + HOUR_S - 1)
-        assert not pool.node.list_avoiding_runs(pool.now_s + HOUR_S)
-        assert pool.measure_cordon_s() == SUSPICION_S
+    for _ in range(9):
+        pool.node.record_loss(pool.now_s)
+        assert not pool.wait(DAY_S)
     pool.fail("hardware")
+    assert pool.node.list_avoiding_runs(pool.now_s + HOUR_S - 1)
+    assert not pool.node.list_avoiding_runs(pool.now_s + HOUR_S)
     assert pool.measure_cordon_s() == CORDON_S
 
 
@@ -114,7 +95,7 @@ def test_a_node_that_keeps_leaving_is_cordoned_for_ever_longer():
         for _ in range(3):
             assert not pool.wait(2 * TICK_S)
             pool.node.record_loss(pool.now_s)
-        assert pool.measure_cordon_s() == min(DAY_S, SUSPICION_S * 2**turn)
+        assert pool.measure_cordon_s() == min(DAY_S, CORDON_S * 2**turn)
 
 
 def test_a_failing_check_outlasts_the_memory_of_its_fault():
@@ -129,13 +110,11 @@ def test_a_failing_check_outlasts_the_memory_of_its_fault():
 
 
 @pytest.mark.slow
-def test_a_long_command_proves_each_of_its_faults(queue):
+def test_each_fault_of_a_long_command_cordons_its_node(queue):
     cluster = NodeCluster(queue, 1, 1)
     start(cluster, "run")
     for _ in TURNS:
         node = fail(cluster, "run")
-        cluster.settle(PROVEN_S)
-        cluster.settle(SUSPICION_S)
         assert list_states(cluster) == {node: "cordoned"}
         for _ in range(2):
             cluster.settle(DAY_S)

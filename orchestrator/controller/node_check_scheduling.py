@@ -1,0 +1,129 @@
+"""When a controller checks which node, and its answers to the engines that wait for a check."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from math import inf
+from typing import NamedTuple, TypeAlias
+
+import structlog
+
+from ripieno.cluster.launchers.node_check import CheckRequest, NodeReport
+from ripieno.orchestrator.controller.node_table import NodeRecord
+from ripieno.orchestrator.scheduling.node_health import COMMAND_CHECK, GPU_PROBE
+
+PAUSE_S = 10.0
+"""The least time between the end of a check and the next check of a node that is in service."""
+
+OCCUPIED_S = 60.0
+"""Interval between readings of an occupied GPU's memory."""
+
+GATHER_S = 5.0
+"""Longest wait of a new node for those that joined with it, so that the first runs can choose among all."""
+
+MAX_BATCHES = 8
+BATCH_NODES = 128
+"""Each batch of checks is a process, with a thread for each node."""
+
+StartChecks: TypeAlias = Callable[[Sequence[CheckRequest]], Sequence[Future[NodeReport]]]
+
+_log = structlog.get_logger()
+
+
+class _Check(NamedTuple):
+    request: CheckRequest
+    started_s: float
+    report: Future[NodeReport]
+
+
+class NodeChecks:
+    """Starts the checks that are due, and records their results in the nodes' health.
+
+    Args:
+        start: Without it, every check passes at once.
+        has_command: The operator has given a check command.
+        is_local: The only node is this machine, whose GPUs a check cannot reserve.
+    """
+
+    def __init__(self, start: StartChecks | None, *, has_command: bool, is_local: bool) -> None:
+        self._start = start
+        self._has_command = has_command
+        self._is_local = is_local
+        self._running: dict[str, _Check] = {}
+        self._started_s: dict[str, float] = {}  # by node: the start of its last finished check
+        self._ended_s: dict[str, float] = {}
+        self._asked_s: dict[str, float] = {}  # by the key of an engine's question
+
+    def discard(self, name: str) -> None:
+        """Ignore a node's checks so far, for example because they began before its repair."""
+        for known in (self._running, self._started_s, self._ended_s):
+            known.pop(name, None)
+
+    def collect(self, present: Mapping[str, NodeRecord], now_s: float) -> None:
+        ended = [name for name, check in self._running.items() if check.report.done()]
+        open_batches = {check.started_s for check in self._running.values() if not check.report.done()}
+        for name in ended:
+            is_early = present[name].health.is_new and self._running[name].started_s in open_batches
+            if is_early and now_s < self._ended_s.setdefault(name, now_s) + GATHER_S:
+                continue
+            check = self._running.pop(name)
+            report = check.report.result()
+            health = present[name].health
+            reported_since = set(health.occupied).difference(check.request.occupied)
+            health.occupied = sorted(reported_since.union(report.occupied))
+            self._ended_s[name] = now_s
+            if check.request.is_memory_only:
+                continue
+            self._started_s[name] = check.started_s
+            health.record_check(now_s, {COMMAND_CHECK: report.command, GPU_PROBE: report.probe}, check.started_s)
+            if (result := health.check_failure or health.check_problem) or self._has_command:
+                _log.info("node_checked", node=name, result=result or "passed")
+
+    def start_due(self, present: Mapping[str, NodeRecord], now_s: float) -> None:
+        requests = []
+        for name, record in present.items():
+            health = record.health
+            if name in self._running or (health.check_due_s is None and not health.occupied):
+                continue
+            total = record.seen.total
+            idle_s = now_s - self._ended_s.get(name, -inf)
+            is_due = health.check_due_s is not None and health.check_due_s <= now_s
+            if self._start is None or not (total.gpu or (total.cpu and self._has_command)):
+                health.record_check(now_s)
+            elif is_due and (health.is_returning or idle_s >= PAUSE_S):
+                requests.append(self._make_request(name, record))
+            elif health.occupied and idle_s >= OCCUPIED_S:
+                requests.append(self._make_request(name, record)._replace(is_memory_only=True))
+        batches = {check.started_s for check in self._running.values()}
+        if requests and self._start is not None and len(batches) < MAX_BATCHES:
+            requests = requests[:BATCH_NODES]
+            for request, report in zip(requests, self._start(requests), strict=True):
+                self._running[request.name] = _Check(request, now_s, report)
+
+    def answer(self, questions: Mapping[str, str], present: Mapping[str, NodeRecord], now_s: float) -> dict[str, str]:
+        """Have nodes checked on which work has failed. Return the failure, or "", of each check that has ended.
+
+        Args:
+            questions: The node's name, by a key that its engine repeats until it has the answer.
+        """
+        self._asked_s = {key: self._asked_s.get(key, now_s) for key in questions}
+        answers = {}
+        for key, name in questions.items():
+            if name not in present:
+                answers[key] = ""
+            elif (failure := present[name].health.check_failure) or self._started_s.get(name, -inf) >= self._asked_s[
+                key
+            ]:
+                answers[key] = failure
+            elif name not in self._running:
+                present[name].health.check_due_s = now_s
+        return answers
+
+    def _make_request(self, name: str, record: NodeRecord) -> CheckRequest:
+        """Give the probe the free GPUs of a node on which no run is placed meanwhile."""
+        seen = record.seen
+        held = seen.taken.gpu + sum(reserved.gpu for reserved in seen.held.values())
+        is_shared = record.health.is_in_service or (self._is_local and held > 0)
+        free = 0 if is_shared else max(0, int(seen.total.gpu - held))
+        return CheckRequest(name, seen.id, seen.total.gpu > 0, free, record.health.occupied)
