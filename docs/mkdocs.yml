@@ -24,13 +24,13 @@ nav:
       - commands.md
       - balance.md
       - rebatch.md
+      - balanced-tasks.md
       - own-loop.md
       - frameworks.md
       - script-evaluation.md
       - resuming.md
       - resume-recipes.md
       - porting.md
-      - migrating.md
   - Concepts:
       - architecture.md
       - quorums.md
@@ -82,7 +82,6 @@ nav:
       - merge-searches.md
       - merge-large-models.md
       - compress.md
-      - chains.md
       - predict.md
       - model-description.md
   - Clusters:
@@ -105,7 +104,6 @@ nav:
       - mlflow.md
       - mlflow-record.md
       - web-ui.md
-      - monitoring.md
       - troubleshooting.md
   - Reference:
       - spec.md

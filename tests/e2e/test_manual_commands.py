@@ -32,7 +32,7 @@ TYPED = (
     "data.md",
     "quickstart.md",
     "simulate.md",
-    "monitoring.md",
+    "web-ui.md",
     "merge-large-models.md",
     "README.md",
 )
@@ -48,7 +48,6 @@ TUTORIALS = (
 """Pages with a test of their own below."""
 
 COVERED_BY = {
-    "web-ui.md": "tests/e2e/test_ui_team.py",
     "administration.md": "tests/unit/controller/test_team_policy.py",
     "nodes.md": "tests/e2e/test_nodes.py",
     "autoscaling.md": "tests/e2e/test_autoscaler.py",
@@ -77,6 +76,9 @@ COVERED_BY = {
 
 OF_CI = re.compile(r"^(make (run|install|test)\b|\. \.venv|uv build|pip install (dist/|\. ))")
 """Commands that CI runs in a fresh clone."""
+
+SERVING = re.compile(r"^ripieno ui +#")
+"""A command that never ends; tests/e2e/test_ui_team.py covers it."""
 
 LONG = re.compile(r"^(ripieno run examples/fashion_mnist/train.yaml[^#]*)")
 SHORT = r"\1 --set train.epochs=0.05 "
@@ -257,7 +259,7 @@ def list_commands(page: Path) -> list[str]:
             typed += [
                 line
                 for line in block.text.splitlines()
-                if not OF_CI.search(line) and not NEEDS_OUTSIDE_RESOURCES.search(line)
+                if not any(skipped.search(line) for skipped in (OF_CI, SERVING, NEEDS_OUTSIDE_RESOURCES))
             ]
         elif named or (block.language == "python" and page.name == "quickstart.md"):
             typed += [f"cat > {named[1] if named else 'task.py'} <<'END'", block.text, "END"]

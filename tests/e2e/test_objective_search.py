@@ -26,7 +26,7 @@ from tests.unit.test_docs import MANUAL, ROOT, blocks
 
 EXAMPLES = {
     named[1]: block.text
-    for page in ("objectives.md", "command-search.md", "migrating.md", "optuna.md")
+    for page in ("objectives.md", "command-search.md", "tune.md", "commands.md", "optuna.md")
     for block in blocks(MANUAL / page)
     if (named := re.match(r"# (\S+)\n", block.text))
 }

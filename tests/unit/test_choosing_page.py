@@ -1,4 +1,4 @@
-"""The tables of "What to use" agree with the code: each cell has a test, and each timeout a constant."""
+"""The manual agrees with the code: each cell of "What works with what" has a test, and each timeout a constant."""
 
 import re
 from importlib import import_module
@@ -85,12 +85,12 @@ EVIDENCE = {  # for each cell, its text and the test that shows it; in brackets,
 }
 
 
-def read_section(heading):
-    return (MANUAL / "choosing.md").read_text(encoding="utf-8").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+def read_section(page, heading):
+    return (MANUAL / page).read_text(encoding="utf-8").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
 
 
-def read_rows(heading):
-    lines = [line for line in read_section(heading).splitlines() if line.startswith("|")]
+def read_rows(page, heading):
+    lines = [line for line in read_section(page, heading).splitlines() if line.startswith("|")]
     return [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines[2:]]
 
 
@@ -102,7 +102,7 @@ def list_case_names(test):
 
 
 def test_every_cell_says_what_its_test_shows():
-    page = {name: cells for name, *cells in read_rows("What works with what")}
+    page = {name: cells for name, *cells in read_rows("choosing.md", "What works with what")}
     assert page == {name: [text for text, _ in cells] for name, cells in EVIDENCE.items()}
 
 
@@ -127,7 +127,7 @@ def test_the_timeouts_are_those_of_the_code():
         [Command(args=["python"]).silence_s],
         [sites.HEARTBEAT_S, 1.5 * sites.HEARTBEAT_S, sites.GRACE_S],
     ]
-    ours = [time for worker, _, time, _ in read_rows("Timeouts") if "Ray" not in worker]
+    ours = [time for worker, _, time, _ in read_rows("fault-tolerance.md", "Timeouts") if "Ray" not in worker]
     assert [[int(number) for number in re.findall(r"\d+", time)] for time in ours] == expected
-    below = re.findall(r"(\d+) s\b", read_section("Timeouts").rpartition("|")[2])
+    below = re.findall(r"(\d+) s\b", read_section("fault-tolerance.md", "Timeouts").rpartition("|")[2])
     assert [int(number) for number in below] == [default_process_group.TIMEOUT.total_seconds(), times.patience_s]
