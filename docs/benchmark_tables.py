@@ -1,4 +1,4 @@
-"""Generate the benchmark tables of the README and the manual from benchmarks/results.
+"""Generate the benchmark tables of the README, the manual and benchmarks/GOALS.md from benchmarks/results.
 
 A page marks each table with `<!-- table: NAME -->` and `<!-- end -->`, where NAME is a key of `TABLES`. With `--check`,
 nothing is written and the exit code is 1 if a page is out of date.
@@ -629,7 +629,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
 
 def main(arguments: list[str]) -> int:
     stale = []
-    for page in (ROOT / "README.md", *sorted((ROOT / "docs" / "pages" / "benchmarks").glob("*.md"))):
+    for page in (ROOT / "README.md", ROOT / "benchmarks/GOALS.md", *sorted(ROOT.glob("docs/pages/**/*.md"))):
         before = page.read_text(encoding="utf-8")
         after = MARKED.sub(lambda mark: f"{mark[1]}\n{TABLES[mark[2]]()}\n\n{mark[3]}", before)
         if after != before and "--check" in arguments:
