@@ -13,6 +13,7 @@ from pathlib import Path
 from socket import gethostname
 
 import mlflow
+import msgspec
 import pytest
 import structlog
 import torch
@@ -33,6 +34,7 @@ from ripieno.orchestrator.running.debug_run import debug_run
 from ripieno.orchestrator.running.start_and_resume import launch_run
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.mlflow_uris import choose_registry
+from ripieno.orchestrator.tracking.code_record import PACKAGES, RECORD, CodeRecord
 from ripieno.orchestrator.tracking.mlflow_destination import EXPORT_CLUSTER_VARIABLE
 from ripieno.orchestrator.workers.ray_prestart import Prestart
 from tests.support.tracked_runs import sqlite_uri
@@ -47,6 +49,7 @@ REGISTRY = "MLFLOW_REGISTRY_URI"
 VALUES = {RAY: "127.0.0.1:1", TRACKING: "http://127.0.0.1:2", EXPERIMENT: "mine", REGISTRY: "http://127.0.0.1:3"}
 INPUTS = torch.randn(40, 4, generator=torch.Generator().manual_seed(0))
 DATA = (INPUTS, (INPUTS[:, 0] > 0).long())
+RERUN = "ripieno run mlflow:RUN_ID"
 
 
 class Reached(BaseException):
@@ -55,6 +58,15 @@ class Reached(BaseException):
 
 def reach(spec, prestart=None, **_):
     raise Reached(spec, prestart and prestart.address)
+
+
+def download_run(reference, uri, part, folder):
+    if part == "code":
+        Path(folder, RECORD).write_bytes(msgspec.json.encode(CodeRecord("", {}, "", [], "", {})))
+        Path(folder, PACKAGES).touch()
+        Path(folder, "tags.json").write_text("{}")
+        Path(folder, "spec.json").write_text(Spec.model_validate(TRAIN).model_dump_json())
+    return ""
 
 
 def build():
@@ -69,6 +81,7 @@ def command(line, *options):
 ENTRIES = {
     "ripieno run -- COMMAND": partial(command, "run -- true"),
     "ripieno run SPEC": partial(command, "run spec.json"),
+    RERUN: partial(command, "run mlflow:first"),
     "ripieno predict": partial(command, "predict stored"),
     "ripieno submit": partial(command, "submit spec.json --no-local-checks"),
     "ripieno resume": partial(command, "resume stored"),
@@ -125,6 +138,7 @@ def locate(stored, monkeypatch, capsys):
     monkeypatch.setattr(f"{START}.check_tracking", lambda *_: "")
     monkeypatch.setattr(f"{START}.launch_run", reach)
     monkeypatch.setattr(f"{START}.require_capacity", reach)
+    monkeypatch.setattr("ripieno.orchestrator.cli.rerun.query_run", download_run)
     monkeypatch.setattr(Access, "read", lambda _: None)
     monkeypatch.setattr(Client, "_call_with_failover", lambda _, __, sent: reach(Spec.model_validate_json(sent.spec)))
 
@@ -153,8 +167,11 @@ def follow_hint(warning):
 def test_a_variable_is_used_or_named_with_a_hint_that_works(entry, variable, locate, monkeypatch):
     expected, value = read_table()[entry][variable], VALUES[variable]
     monkeypatch.setenv(variable, value)
-    found, warnings = locate(entry)
     defaults = {RAY: None, TRACKING: None, EXPERIMENT: "ripieno", REGISTRY: None, "parent": None}
+    if entry == RERUN:  # it has no default server
+        defaults[TRACKING] = VALUES[TRACKING]
+        monkeypatch.setenv(TRACKING, VALUES[TRACKING])
+    found, warnings = locate(entry)
     assert found == defaults | ({variable: value} if expected == "used" else {})
     assert warnings.count(f"{variable}={value}") == warnings.count("is ignored") == (expected == "warning")
     if expected == "used if the run has none":
@@ -165,7 +182,7 @@ def test_a_variable_is_used_or_named_with_a_hint_that_works(entry, variable, loc
         assert (found[variable], variable in warnings) == (value, False)
 
 
-@pytest.mark.parametrize("entry", [entry for entry in ENTRIES if not entry.endswith(("resume", "submit"))])
+@pytest.mark.parametrize("entry", [entry for entry in ENTRIES if not entry.endswith(("resume", "submit", RERUN))])
 def test_a_run_inside_a_command_is_nested_under_it(entry, locate, monkeypatch):
     expected = {TRACKING: VALUES[TRACKING], EXPERIMENT: "mine"}
     for name, value in (expected | {"RIPIENO_MLFLOW_RUN": f"outer {VALUES[TRACKING]}"}).items():
