@@ -29,6 +29,15 @@ def subtract(column: str, key: str, ours: str, theirs: str, where: Mapping[str, 
     return select(column, where, **{key: ours}) - select(column, where, **{key: theirs})
 
 
+def subtract_asha(method: str) -> Figure:
+    """Return a method's lead in accuracy over each ASHA variant in the long trainings; the worst case counts."""
+    plain, tuned = (
+        subtract("accuracy %", "method", method, variant, {"setting": LONG_TRAININGS})
+        for variant in ("asha", "asha, tuned, with tpe")
+    )
+    return Figure(lambda rows: [*plain.read(rows), *tuned.read(rows)])
+
+
 EQUAL_RANKS = select("unbalanced, of the limit", case="equal ranks")
 ONE_SLOW = {"case": "one rank 1.5 × slower", "backend": "DDP"}
 RAY_TRAIN_LOSS = select("lost, %", system="Ray Train")
@@ -77,11 +86,8 @@ CLAIMS = (
     Check("search_throughput", "A Tune script with 1,000 empty trials: time to exit over Ray Tune's",
           select("whole, s", EMPTY_TRIALS, system="Ripieno") / TUNE_S, "≤", 0.5,
           ("Ray Tune's best run", select("whole, s: from", EMPTY_TRIALS, system="Ray Tune") / TUNE_S)),
-    Check("search_quality", "A supernet, for long trainings: points above tuned ASHA at equal cost",
-          subtract("accuracy %", "method", "autohas, supernet", "asha, tuned, with tpe", {"setting": LONG_TRAININGS}),
-          "≥", 1,
-          ("random search", subtract("accuracy %", "method", "random, 2 trainings", "asha, tuned, with tpe",
-                                     {"setting": LONG_TRAININGS}))),
+    Check("search_quality", "A supernet, for long trainings: points above the best ASHA variant at equal cost",
+          subtract_asha("autohas, supernet"), "≥", 1, ("random search", subtract_asha("random, 2 trainings"))),
     Check("merge_quality", "`regmean_plusplus` on different tasks: relative accuracy above task arithmetic",
           subtract("normalized accuracy", "method", "regmean_plusplus", "task_arithmetic"), "≥", 0.1,
           ("the plain mean", subtract("normalized accuracy", "method", "wise_ft", "task_arithmetic"))),
