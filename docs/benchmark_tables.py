@@ -526,6 +526,13 @@ TABLES: Mapping[str, Callable[[], str]] = {
          "GiB for 100 runs": lambda row: row.get("GiB for 100"),
          "% of a core": "cpu_percent", "Threads": "threads", "Files": "files"},
     ),
+    "controller_sizing": Table(
+        "controller_load --part memory --quick", "controller_memory",
+        {"Kind": lambda row: row["runs"].removeprefix("each further "),
+         "Base, GiB": lambda row: row["GiB for 100"] - 100 * row["data_mib"] / 1024,
+         "Per running run, MiB": "data_mib", "For 100 runs, GiB": "GiB for 100"},
+        having="GiB for 100",
+    ),
     "controller_ui": Table(
         "controller_load --part ui", "controller_ui",
         {"Page": "page", "Size": "size", "First visit, s": "first_s", "All read, s": "read_s",
