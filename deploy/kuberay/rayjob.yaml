@@ -52,14 +52,18 @@ spec:
         replicas: 2
         minReplicas: 2
         maxReplicas: 2
-        rayStartParams: {object-store-memory: "104857600"}
+        rayStartParams: {node-name: $KUBERNETES_NODE_NAME, object-store-memory: "104857600"}
         template:
           spec:
+            terminationGracePeriodSeconds: 75
             securityContext: *pod
             containers:
               - name: ray-worker
                 image: ripieno:0.5.0
                 securityContext: *container
+                env:
+                  - {name: KUBERNETES_NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+                  - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "45"}    # time to leave an evicted Pod
                 resources:       # for GPUs, add nvidia.com/gpu: 1 to the limits, and to the entrypoint
                                  # --set resources.per_worker.gpu=0.5, which fits its four workers on two Pods
                   requests: {cpu: 2, memory: 8Gi}

@@ -1,7 +1,7 @@
 """The Pods of the Helm chart and of rayjob.yaml run a job, with their own commands, variables, volumes and probes.
 
 There is no kubelet, so namespaces stand for Pods. KubeRay's operator is imitated: it turns rayStartParams into
-`ray start`, passes the token, and submits a RayJob's entrypoint.
+a bash command, passes the token, and submits a RayJob's entrypoint.
 """
 
 import json
@@ -25,11 +25,13 @@ TOKEN = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": SECRET["auth_token"]}
 WGET = ["wget", "--quiet", "--tries=1", "--output-document=/dev/null"]
 
 
-def read_variables(container):
+def read_variables(container, machine=""):
     variables = {}
     for entry in container.get("env", ()):
         if "value" in entry:
             variables[entry["name"]] = entry["value"]
+        elif field := entry["valueFrom"].get("fieldRef"):
+            variables[entry["name"]] = {"spec.nodeName": machine}[field["fieldPath"]]
         elif (source := entry["valueFrom"]["secretKeyRef"])["key"] in SECRET or not source.get("optional"):
             variables[entry["name"]] = SECRET[source["key"]]
     return variables
@@ -42,18 +44,27 @@ def create_pod(hosts, host, name, pod):
     return Container(hosts, host, name, volumes=volumes)
 
 
-def start_ray_node(hosts, host, name, group, *options):
+def start_ray_node(hosts, host, name, group, *options, machine="machine"):
     spec = group["template"]["spec"]
     (container,) = spec["containers"]
     parameters = {"num-cpus": container["resources"]["limits"].get("cpu"), **group["rayStartParams"]}
     pod = create_pod(hosts, host, name, spec)
     words = [f"--{key}={value}" for key, value in parameters.items()]
-    pod.start(["ray", "start", "--block", *options, *words], **TOKEN, **read_variables(container))
+    script = " ".join(["echo $$ >/tmp/first.pid; ray start --block", *options, *words])  # KubeRay begins with ulimit
+    pod.start(["/bin/bash", "-c", "--", script], **TOKEN, **read_variables(container, machine))
     return pod
 
 
+def evict(pod, group):
+    """Stop a Pod as the kubelet does, and require that it ends within its grace period."""
+    spec = group["template"]["spec"]
+    assert "lifecycle" not in spec["containers"][0]
+    script = "read pid </tmp/first.pid; kill -TERM $pid; while kill -0 $pid; do sleep 0.5; done"
+    pod.run("timeout", str(spec["terminationGracePeriodSeconds"]), "sh", "-c", script)
+
+
 def start_ray_cluster(hosts, name, cluster):
-    """Start the head on host 0, and the Pods of the only worker group on the next hosts. Return the head."""
+    """Start the head on host 0, and the Pods of the only worker group on the next hosts. Return all Pods."""
     assert cluster["authOptions"]["mode"] == "token"
     service, (group,) = f"{name}-head-svc", cluster["workerGroupSpecs"]
     head = start_ray_node(hosts, hosts[0], service, cluster["headGroupSpec"], "--head", "--dashboard-host=0.0.0.0")
@@ -64,7 +75,7 @@ def start_ray_cluster(hosts, name, cluster):
     ]
     for pod in (head, *workers):
         pod.wait_for_check([*WGET, "http://127.0.0.1:52365/api/local_raylet_healthz"])
-    return head
+    return head, *workers
 
 
 def start_deployment(hosts, host, deployment, services):
@@ -96,13 +107,18 @@ def read_page_as_user(laptop, origin):
     return laptop.run("wget", "--no-verbose", "--output-document=-", *form, f"{origin}/sign-in")
 
 
-def test_the_charts_pods_train_and_track_a_submitted_run():
+def render_chart(values):
+    """Return the chart's documents by kind and name, and its Services."""
     skip_without("helm", "wget")
-    done = run("helm", "template", "ours", DEPLOY / "helm" / "ripieno", "--set", "ui.enabled=true,ray.workers=1")
+    done = run("helm", "template", "ours", DEPLOY / "helm" / "ripieno", "--set", values)
     assert done.returncode == 0, done.stderr
     documents = [document for document in yaml.safe_load_all(done.stdout) if document]
     named = {(document["kind"], document["metadata"]["name"]): document for document in documents}
-    services = [document for document in documents if document["kind"] == "Service"]
+    return named, [document for document in documents if document["kind"] == "Service"]
+
+
+def test_the_charts_pods_train_and_track_a_submitted_run():
+    named, services = render_chart("ui.enabled=true,ray.workers=1")
     deployments = [named["Deployment", "ours-controller"], named["Deployment", "ours-mlflow"]]
     with Hosts(5) as hosts:
         controller = start_deployment(hosts, hosts[2], deployments[0], services)
@@ -120,12 +136,45 @@ def test_the_charts_pods_train_and_track_a_submitted_run():
         assert "first" in read_page_as_user(laptop, "http://ours-ui:7302")
 
 
+def test_a_command_saves_on_an_evicted_pod_and_the_next_pod_keeps_the_machines_cordon():
+    named, services = render_chart("ray.workers=1")
+    cluster = named["RayCluster", "ours"]["spec"]
+    (group,) = cluster["workerGroupSpecs"]
+    script = (
+        "if [ -e /state/saved ]; then echo $KUBERNETES_NODE_NAME >/state/resumed; exit; fi; "
+        "trap 'sleep 5; touch /state/saved; exit' TERM; touch /state/started; sleep 900 & wait"
+    )
+    with Hosts(5) as hosts:
+        _, worker = start_ray_cluster(hosts, "ours", cluster)
+        controller = start_deployment(hosts, hosts[2], named["Deployment", "ours-controller"], services)
+        wait_for_probes(controller, named["Deployment", "ours-controller"])
+        settings = ["--set=state=/state", "--set=tracking.enabled=false", "--set=times.heartbeat_s=10"]
+        controller.run("ripieno", "submit", "--detach", *settings, "--", "sh", "-c", script)
+        controller.wait_for_check(["test", "-e", "/state/started"])
+        controller.run("ripieno", "controller", "cordon", "machine", "--state=/state")
+
+        def wait_for_state(state):
+            controller.wait_for_check(
+                ["sh", "-c", f"ripieno controller nodes --state=/state | grep 'machine .*{state}'"]
+            )
+
+        evict(worker, group)
+        volume = locate_volume(hosts, "ours-state")
+        assert (volume / "saved").exists()
+        wait_for_state("absent")
+        start_ray_node(hosts, hosts[3], "worker-2", group, "--address=ours-head-svc:6379")
+        wait_for_state("cordoned")
+        start_ray_node(hosts, hosts[4], "worker-3", group, "--address=ours-head-svc:6379", machine="other")
+        controller.wait_for_check(["test", "-s", "/state/resumed"])
+        assert (volume / "resumed").read_text() == "other\n"
+
+
 def test_the_ray_jobs_entrypoint_trains_and_stores_the_run_on_its_volume():
     skip_without("wget")
     job, claim = yaml.safe_load_all((DEPLOY / "kuberay" / "rayjob.yaml").read_text())
     spec = job["spec"]
     with Hosts(4) as hosts:
-        head = start_ray_cluster(hosts, "job", spec["rayClusterSpec"])
+        head, *_ = start_ray_cluster(hosts, "job", spec["rayClusterSpec"])
         head.wait_for_port(8265)
         runtime = json.dumps(yaml.safe_load(spec["runtimeEnvYAML"]))
         submit = ["ray", "job", "submit", f"--address=http://{head.name}:8265", f"--runtime-env-json={runtime}"]

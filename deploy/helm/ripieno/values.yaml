@@ -54,7 +54,7 @@ ray:
   address: ""              # HOST:6379 of an existing Ray cluster with the same image, token and /state.
                            # If it autoscales, give its limit: controller.options: [--grows-to, GPU=80].
                            # "" creates a cluster, which needs KubeRay 1.6 or later.
-  stopDelaySeconds: 45     # how long Ray's Pods stay up when they are replaced, so that runs can stop first
+  stopDelaySeconds: 45     # time for runs to save and leave a Ray Pod that is evicted or replaced
   workers: 2               # number of Pods in the group `workers`; may be 0
   resources: {cpu: 4, memory: 16Gi}   # per Pod; add nvidia.com/gpu: 1 for a GPU
   labels: {}               # Ray node labels; a run selects them with resources.per_worker.labels

@@ -181,6 +181,20 @@ def test_volumes_and_variables_are_added_and_the_most_specific_variable_wins():
     assert found["controller"]["securityContext"] == found["ray-worker"]["securityContext"] | {"fsGroup": 7}
 
 
+def test_workers_have_their_machines_name_and_time_to_drain():
+    job, _ = yaml.safe_load_all((ROOT / "deploy" / "kuberay" / "rayjob.yaml").read_text())
+    (chart,) = (each for each in rendered({"ray": {"stopDelaySeconds": 200}}) if each["kind"] == "RayCluster")
+    for cluster, drain_s in ((job["spec"]["rayClusterSpec"], 45), (chart["spec"], 200)):
+        assert "node-name" not in cluster["headGroupSpec"]["rayStartParams"]  # it would take a worker's name
+        (group,) = cluster["workerGroupSpecs"]
+        pod = group["template"]["spec"]
+        variables = {each["name"]: each for each in pod["containers"][0]["env"]}
+        name = variables[group["rayStartParams"]["node-name"].removeprefix("$")]
+        assert name["valueFrom"] == {"fieldRef": {"fieldPath": "spec.nodeName"}}
+        assert variables["RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S"]["value"] == str(drain_s)
+        assert pod["terminationGracePeriodSeconds"] > drain_s
+
+
 def test_no_sqlite_file_is_on_the_shared_volume_by_default():
     documents = rendered({})
     assert "sqlite:////state" not in str(documents)

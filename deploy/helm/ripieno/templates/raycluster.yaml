@@ -1,18 +1,22 @@
+{{- define "ripieno.stopDelay" }}{{ dig "stopDelaySeconds" 45 .Values.ray | int }}{{ end }}
+
 {{/* The start of a Ray node's Pod spec. The caller appends the container's name, resources and mounts. */}}
 {{- define "ripieno.rayPod" -}}
-{{- $delay := dig "stopDelaySeconds" 45 .Values.ray | int }}
 {{- include "ripieno.pod" . }}
-terminationGracePeriodSeconds: {{ add $delay 30 }}
+terminationGracePeriodSeconds: {{ add (include "ripieno.stopDelay" .) 30 }}
 containers:
-  - lifecycle: {preStop: {exec: {command: [sleep, {{ quote $delay }}]}}}
-    {{- include "ripieno.container" . | nindent 4 }}
+  - {{ include "ripieno.container" . | indent 4 | trim }}
 {{- end }}
 
+{{/* On SIGTERM, `ray start` drains its node, and exits once that is idle. A preStop hook would delay the drain. */}}
 {{- define "ripieno.workerPod" -}}
 {{- $root := index . 0 }}
 {{- $group := index . 1 }}
 {{- include "ripieno.rayPod" $root }}
     name: ray-worker
+    env:
+      - {name: KUBERNETES_NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+      - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: {{ include "ripieno.stopDelay" $root | quote }}}
     resources:
       requests: {{- toYaml $group.resources | nindent 8 }}
       limits: {{- toYaml $group.resources | nindent 8 }}
@@ -45,6 +49,8 @@ spec:
         labels: {app.kubernetes.io/instance: {{ .Release.Name }}}    # KubeRay sets the others
       spec: {{- include "ripieno.rayPod" . | nindent 8 }}
             name: ray-head
+            # A drain would end the idle head at once, while the runs need it to stop.
+            lifecycle: {preStop: {exec: {command: [sleep, {{ include "ripieno.stopDelay" . | quote }}]}}}
             resources:
               requests: {cpu: 1, memory: 4Gi}
               limits: {memory: 4Gi}
@@ -59,7 +65,8 @@ spec:
       replicas: {{ $group.workers }}
       minReplicas: {{ $group.workers }}
       maxReplicas: {{ $group.workers }}
-      rayStartParams: {object-store-memory: "104857600"}
+      # KubeRay passes these through bash. With its machine's name, a new Pod keeps the previous one's cordon.
+      rayStartParams: {node-name: $KUBERNETES_NODE_NAME, object-store-memory: "104857600"}
       {{- with $group.labels }}
       labels: {{- toYaml . | nindent 8 }}
       {{- end }}
