@@ -120,7 +120,7 @@ class Deployment:
             before = this.children()
             try:
                 with chdir("/"):  # a process that works in this folder would count as a run's
-                    self.ray.add_node(**NODE, **options)
+                    self.ray.add_node(**{**NODE, **options})
                 return
             except Exception:  # Ray raises a bare Exception
                 if not left:
