@@ -18,6 +18,8 @@ from typing import NamedTuple, Self
 from ripieno.cluster.device_errors import find_device_error_in_output
 from ripieno.cluster.forked_reaper import ForkedReaper
 from ripieno.cluster.forkserver import ForkServer
+from ripieno.cluster.node_memory.kill_reasons import find_trial_kill
+from ripieno.cluster.node_memory.process_tags import mark_supervisor
 from ripieno.cluster.text_sanitizing import sanitize_text
 
 MAX_LINE_BYTES = 1 << 14
@@ -39,15 +41,19 @@ class CommandExit(NamedTuple):
         killed: The supervisor ended the command with SIGKILL.
         tail: The last lines of stderr, or of stdout if stderr was empty; sanitized.
         device_error: The line with the GPU error that the command failed with, or ""; sanitized.
+        memory_kill: The reason, if it was a trial that its node ended for lack of memory.
     """
 
     code: int
     killed: bool
     tail: tuple[str, ...]
     device_error: str = ""
+    memory_kill: str = ""
 
     def describe(self) -> str:
         """Describe the end as a predicate, such as "exited with code 3"."""
+        if self.memory_kill:
+            return self.memory_kill
         if self.code >= 0:
             return f"exited with code {self.code}"
         names = {number.value: number.name for number in signal.Signals}
@@ -112,6 +118,7 @@ class SupervisedCommand:
                 self._reaper.wait()
             raise OSError(failure, os.strerror(failure), arguments[0])
         self.pid = self._reaper.pid
+        mark_supervisor(self.pid)
         self.last_output_s = time.monotonic()
         self._reader = threading.Thread(target=self._read_until_exit, name="command output", daemon=True)
         self._reader.start()
@@ -153,6 +160,8 @@ class SupervisedCommand:
         end = CommandExit(code, bool(killed), tuple(sanitize_text(line, TAIL_LINE_CHARS) for line in tail))
         if code not in (0, -signal.SIGKILL):
             end = end._replace(device_error=sanitize_text(find_device_error_in_output(self._last_lines)))
+        if code == -signal.SIGKILL and (kill := find_trial_kill(self.pid)):
+            end = end._replace(memory_kill=kill.describe())
         self._outcome = end
 
     def _read_output(self) -> None:

@@ -20,10 +20,18 @@ MEMORY_FILES = (("memory.max", "memory.current", ""), ("memory.limit_in_bytes", 
 
 
 class MemoryLimit(NamedTuple):
-    """The memory of the host or a cgroup. As in Ray, `used_bytes` leaves out the page cache."""
+    """The memory of the host or a cgroup.
+
+    Attributes:
+        used_bytes: Without the page cache, as in Ray.
+        group: The device and inode of the cgroup, which are the same in every container; empty for the host.
+        is_nested: The cgroup is not the topmost one.
+    """
 
     total_bytes: int
     used_bytes: int
+    group: tuple[int, ...] = ()
+    is_nested: bool = False
 
 
 class MachineSize(NamedTuple):
@@ -68,17 +76,19 @@ def _count_cpus() -> int:
 
 def _list_memory_limits() -> tuple[MemoryLimit, ...]:
     host = psutil.virtual_memory()
-    limits = {}
+    limits = []
     for group in _list_groups("memory"):
         for limit_file, usage_file, prefix in MEMORY_FILES:
             text = _read(group / limit_file)
             if text.isdecimal() and 0 < int(text) <= host.total:
-                used_bytes = _read_used_bytes(group, usage_file, prefix)
-                limits[group] = MemoryLimit(int(text), min(used_bytes, int(text)))
-    is_container = CGROUPS in limits or CGROUPS / "memory" in limits
-    if not is_container:
-        limits[CGROUPS] = MemoryLimit(host.total, host.total - host.available)
-    return tuple(sorted(limits.values(), key=lambda limit: (limit.total_bytes, -limit.used_bytes)))
+                used_bytes = min(_read_used_bytes(group, usage_file, prefix), int(text))
+                is_nested = group not in (CGROUPS, CGROUPS / "memory")
+                with suppress(OSError):
+                    folder = group.stat()
+                    limits.append(MemoryLimit(int(text), used_bytes, (folder.st_dev, folder.st_ino), is_nested))
+    if all(limit.is_nested for limit in limits):  # in a container, Ray ignores the host too
+        limits.append(MemoryLimit(host.total, host.total - host.available))
+    return tuple(sorted(limits, key=lambda limit: (limit.total_bytes, -limit.used_bytes)))
 
 
 def _read_used_bytes(group: Path, usage_file: str, prefix: str) -> int:

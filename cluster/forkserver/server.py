@@ -20,6 +20,7 @@ from typing import NoReturn
 
 from ripieno.cluster.child_process_entry_points import call_entry, reopen_standard_streams
 from ripieno.cluster.forkserver.protocol import HEAD, STREAMS, Request, send_status
+from ripieno.cluster.node_memory.process_tags import adopt_tag
 from ripieno.cluster.shared_memory_cleanup import reap_scratch
 
 LINGER_S = 5.0
@@ -155,6 +156,7 @@ def run_child(requester: socket.socket, size: int, streams: Sequence[int], *, ou
         ctypes.CDLL(None).prctl(PR_SET_NAME, request.name.encode())
         os.environ.clear()
         os.environ.update(request.environment)
+        adopt_tag()
         os.chdir(request.folder)
         os.umask(request.mask)
         niceness = os.getpriority(os.PRIO_PROCESS, 0)

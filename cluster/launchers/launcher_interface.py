@@ -35,7 +35,7 @@ class ResourceRequest(NamedTuple):
     Attributes:
         gpu: May be a fraction below 1.
         labels: Node label selectors; see `suits`.
-        memory_gb: Host memory. Ray reserves it, but does not limit its use.
+        memory_gb: Host memory. Its use is not limited until the node runs short; see `node_memory`.
     """
 
     cpu: float = 1.0
@@ -115,6 +115,8 @@ class Watcher(Protocol):
 
     def died(self, member: str, reason: str) -> None:
         """Report that a member exited unexpectedly. Called before it is restarted.
+
+        A member that is ended for lack of memory is also reported just before its exit.
 
         Args:
             reason: A clause such as "killed by signal 9"; see `is_self_inflicted`.

@@ -8,9 +8,10 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import replace
 from functools import cache
+from queue import SimpleQueue
 from threading import Lock
 from typing import Any
 
@@ -23,9 +24,13 @@ from ripieno.cluster.gpu_visibility import read_visible_gpus
 from ripieno.cluster.host_usage import HostSampler, HostUsage
 from ripieno.cluster.launchers.code_shipping import unpack_code
 from ripieno.cluster.launchers.errors import EngineUnreachable
-from ripieno.cluster.launchers.launcher_interface import Member
+from ripieno.cluster.launchers.launcher_interface import GB, Member
 from ripieno.cluster.launchers.node_liveness import Node, get_current_node
 from ripieno.cluster.launchers.process_forking import fork_member, fork_peer_host
+from ripieno.cluster.launchers.ray_queries import read_system_config
+from ripieno.cluster.node_memory.process_tags import ACCOUNT_VARIABLE, TAG_VARIABLE, TRIALS_VARIABLE, make_tag
+from ripieno.cluster.node_memory.shortage_rules import parse_threshold
+from ripieno.cluster.node_memory.watch import MemoryWatch, Watched
 from ripieno.cluster.runtime_environment import CLUSTER_VARIABLE, NODE_ID_VARIABLE, RunEnvironment
 
 CONNECT_S = 8.0
@@ -47,6 +52,10 @@ class Host:
         self._children: dict[str, Child | None] = {}  # by launch id; None: finished or cancelled
         self._environment = RunEnvironment()
         self._node_environment = os.environ | make_pythonpath_env()  # without the run's variables and packages
+        self._memory = MemoryWatch(
+            lambda: parse_threshold(read_system_config(), self._node_environment), _read_reservable_bytes
+        )
+        self._memory_kills = SimpleQueue[tuple[str, str]]()
         context = ray.get_runtime_context()
         os.environ.update({NODE_ID_VARIABLE: context.get_node_id(), CLUSTER_VARIABLE: context.gcs_address})
 
@@ -82,6 +91,7 @@ class Host:
             CodeUnavailable, ForkServerUnavailable: The process could not start.
             ChildEnded: The process died.
         """
+        member = _add_tag(member)
         with unpack_code(self._environment.relocate(path), code) as local_path:
             prepend_sys_path(local_path)  # Ray puts the driver's folder first
             with fork_member(fork_server, member, peer_addresses) as child:
@@ -89,11 +99,31 @@ class Host:
                 with self._lock:
                     if self._children.setdefault(id_, child) is None:
                         return
-                try:
-                    child.wait()
-                finally:
-                    with self._lock:  # its pid may soon be reused
-                        self._children[id_] = None
+                with self._watch_memory(id_, member, child):
+                    try:
+                        child.wait()
+                    finally:
+                        with self._lock:  # its pid may soon be reused
+                            self._children[id_] = None
+
+    def _watch_memory(self, id_: str, member: Member, child: Child) -> AbstractContextManager[None]:
+        tag = member.environment[TAG_VARIABLE]
+        watched = Watched(
+            tag=int(tag),
+            pid=child.pid,
+            account=member.environment.get(ACCOUNT_VARIABLE, tag),
+            reserved_bytes=round(member.needs.memory_gb * GB),
+            report=lambda reason: self._memory_kills.put((id_, reason)),
+            hosts=member.hosts,
+            is_aggregator=member.is_aggregator,
+            has_trials=TRIALS_VARIABLE in member.environment,
+        )
+        return self._memory.cover(watched)
+
+    @ray.method(concurrency_group="memory")  # type: ignore[untyped-decorator]
+    def await_memory_kill(self) -> tuple[str, str]:
+        """Wait until a member is ended for lack of memory. Return its launch id ("" for a helper) and the reason."""
+        return self._memory_kills.get()
 
     def end(self, id_: str) -> None:
         """Kill a member's process, or cancel it if it has not started."""
@@ -127,9 +157,20 @@ class Host:
     ) -> str:
         """Start a member's helper process here and return its address. Raises like `run`."""
         prepend_sys_path(self._stack.enter_context(unpack_code(self._environment.relocate(path), code)))
+        member = _add_tag(member)
         child, address = fork_peer_host(fork_server, member, get_current_node().host)
         self._stack.enter_context(child)
+        self._stack.enter_context(self._watch_memory("", member, child))
         return address
+
+
+def _add_tag(member: Member) -> Member:
+    return replace(member, environment={**member.environment, TAG_VARIABLE: str(make_tag())})
+
+
+def _read_reservable_bytes() -> float:
+    nodes = (node for node in ray.nodes() if node["NodeID"] == os.environ[NODE_ID_VARIABLE])
+    return float(sum(node["Resources"].get("memory", 0) for node in nodes))
 
 
 @cache
@@ -138,7 +179,7 @@ def get_actor_class() -> Any:
 
     Creating it seeds Ray's generator of IDs. At import, that would give all children of a fork server the same IDs.
     """
-    return ray.remote(concurrency_groups={"signals": 1, "usage": 1, "probes": PROBE_THREADS})(Host)
+    return ray.remote(concurrency_groups={"signals": 1, "usage": 1, "memory": 1, "probes": PROBE_THREADS})(Host)
 
 
 def require_engine_reachable(address: str) -> None:

@@ -33,6 +33,7 @@ from ripieno.cluster.launchers.launcher_interface import (
     Watcher,
     describe_exit,
 )
+from ripieno.cluster.launchers.memory_kill_reports import MemoryKillReports, is_killed_by_ray
 from ripieno.cluster.launchers.node_labels import NODE_ID, exclude_values, matches_labels
 from ripieno.cluster.launchers.node_liveness import Node, is_node_reachable
 from ripieno.cluster.launchers.ray_actor import get_actor_class, wait_for_checks
@@ -48,6 +49,7 @@ from ripieno.cluster.launchers.ray_reservations_and_actors import (
     Unreserved,
 )
 from ripieno.cluster.launchers.usage_sampling import UsageSampler
+from ripieno.cluster.node_memory.kill_reasons import KILLED_BY_RAY
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE, PRIVATE_RAY_ENV, RunEnvironment
 
 READY_S = 60.0
@@ -133,6 +135,7 @@ class RayLauncher:
         self._slow = set[str]()  # members to move off their node
         self._unreported = set[str]()  # ids of launches that see no GPUs, until their nodes are known
         self._killed = set[str]()  # ids of launches that `end` killed
+        self._memory_kills = MemoryKillReports()
         self._moves = deque[Callable[[Watcher], None]]()  # requested by other threads, without the lock
         self._retirements = Counter[str]()  # by member
         self._quarantined: dict[tuple[str, int], Quarantine] = {}  # by member and the number of its retirement
@@ -339,7 +342,7 @@ class RayLauncher:
             if self._address is not None and time.monotonic() >= polled_s + DRAIN_POLL_S:
                 self._draining, polled_s = list_draining_nodes(ray.get_runtime_context().gcs_address), time.monotonic()
             if self._running:
-                ended, _ = ray.wait(list(self._running), num_returns=1, timeout=POLL_S)
+                ended, _ = ray.wait([*self._running, *self._memory_kills.list_calls()], num_returns=1, timeout=POLL_S)
             else:
                 ended = []
                 self._closing.wait(POLL_S)
@@ -348,6 +351,7 @@ class RayLauncher:
                 while self._moves:
                     self._moves.popleft()(watcher)
                 self._reuse_reinstated_gpus()
+                self._report_memory_kills(watcher)
                 for call_ref in ended:
                     if call_ref in self._running and not self._closing.is_set():
                         self._handle_exit(call_ref, watcher)
@@ -357,6 +361,12 @@ class RayLauncher:
                 samples, covered_s = sampler.poll(list(self._running.values()))
                 if samples:
                     record_usage(samples, covered_s)
+
+    def _report_memory_kills(self, watcher: Watcher) -> None:
+        """Report the members that their nodes have stopped, before their connections break for no known reason."""
+        for launch in self._memory_kills.poll(self._running.values()):
+            watcher.died(launch.allocation.member.name, self._memory_kills.reasons[launch.id])
+            launch.actors[0].send_signal.remote(launch.id, int(signal.SIGKILL))
 
     def _report_hidden_gpus(self) -> None:
         """Warn if a run that reserved no GPU has started on a node with GPUs."""
@@ -427,9 +437,10 @@ class RayLauncher:
         del self._running[call_ref]
         launch.kill()  # the other actors may still be running
         error = _get_exception(call_ref)
-        if isinstance(error, ray.exceptions.RayActorError):
+        if isinstance(error, ray.exceptions.RayActorError | ray.exceptions.OutOfMemoryError):
             self._shared = [actor for actor in self._shared if actor is not launch.actors[0]]
         reason = "was killed by the engine" if error and launch.id in self._killed else _describe_exception(error)
+        reason = self._memory_kills.reasons.pop(launch.id, reason)
         if not reason:
             return
         if lost := [node for node in nodes if not is_node_reachable(node)]:
@@ -698,6 +709,8 @@ def _get_exception(call_ref: Any) -> Exception | None:
 
 def _describe_exception(error: Exception | None) -> str:
     """Describe the exception in one line, or return "" if there is none."""
+    if is_killed_by_ray(error):
+        return KILLED_BY_RAY
     if isinstance(error, ray.exceptions.RayError):  # also from another host of the member
         return f"ended: {' '.join(str(error).split())}"
     return "" if error is None else describe_exit(error)

@@ -48,6 +48,11 @@ def has_other_drivers() -> bool:
     return sum(not job["IsDead"] for job in jobs()) > 1
 
 
+def read_system_config() -> Mapping[str, object]:
+    """Return the `--system-config` of the cluster that this process is connected to."""
+    return dict(ray._private.state.state.get_system_config())
+
+
 def has_started_instance() -> bool:
     """Return whether this process's `ray.init` has started the instance that it is connected to."""
     return bool(ray._private.worker.global_worker.node.is_head())

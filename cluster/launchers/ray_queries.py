@@ -162,6 +162,12 @@ def has_other_drivers() -> bool:
 
 
 @_prefer_private_api
+def read_system_config() -> Mapping[str, object]:
+    """Return the known `--system-config` of the cluster that this process is connected to."""
+    return {}
+
+
+@_prefer_private_api
 def has_started_instance() -> bool:
     """Return whether this process's `ray.init` is known to have started the instance that it is connected to."""
     return False

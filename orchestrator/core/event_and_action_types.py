@@ -335,6 +335,7 @@ class EventBatch(NamedTuple):
         drain: A node of the run is about to be removed, so state that only workers hold should be saved.
         choices: The journaled choices that were made for this batch, by kind; see `journaled_choices`.
         orders: They take effect before the events.
+        failure: Why the pool ends the run; normally "".
     """
 
     now_s: float
@@ -344,6 +345,7 @@ class EventBatch(NamedTuple):
     drain: bool = False
     choices: Mapping[str, Sequence[Json]] = {}
     orders: tuple[Order, ...] = ()
+    failure: str = ""
 
 
 class WorkResult(NamedTuple):

@@ -121,6 +121,8 @@ class Core:
             strategy.stop()
         for order in batch.orders:
             self.apply_order(order)
+        if batch.failure:
+            raise state.failed(batch.failure)
         if batch.drain:
             strategy.save_worker_state()
         if REPEAT in batch.choices:

@@ -207,7 +207,7 @@ class NodeProcesses:
             message += f": {found.device_error}"
             return {"exit_code": code}, Failure(Cause.DEVICE_ERROR, message, "\n".join(found.tail))
         if found.code == -signal.SIGKILL:
-            message += ", perhaps because the node ran out of memory"
+            message += "" if found.memory_kill else ", perhaps because the node ran out of memory"
         elif lines := [line.strip() for line in found.tail if line.strip() and not line.startswith(HYDRA_HINT)]:
             message += f": {lines[-1]}"
         if advice := _advise_on_launch(self.settings, "\n".join(found.tail)):

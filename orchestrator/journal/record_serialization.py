@@ -43,6 +43,7 @@ class _StoredBatch(msgspec.Struct, array_like=True, gc=False):
     drain: bool = False  # likewise
     choices: dict[str, list[Any]] = {}  # likewise
     orders: tuple[Order, ...] = ()  # likewise
+    failure: str = ""  # likewise
 
 
 _BATCH_TAG, _REPORT_TAG = 0, 3
@@ -98,7 +99,14 @@ def decode(data: bytes | memoryview) -> Record:
     if tag == _BATCH_TAG:
         events = tuple([_decode_event(*event) for event in fields.events])
         return EventBatch(
-            fields.now_s, events, fields.decisions, fields.stop, fields.drain, fields.choices, fields.orders
+            fields.now_s,
+            events,
+            fields.decisions,
+            fields.stop,
+            fields.drain,
+            fields.choices,
+            fields.orders,
+            fields.failure,
         )
     return kind._make(fields)
 

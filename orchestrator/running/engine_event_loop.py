@@ -297,7 +297,9 @@ class Engine:
         def append() -> None:
             choices = {**batch.choices, **self.core.choices.made}
             self.journal.append(
-                EventBatch(batch.now_s, batch.events, decisions, batch.stop, batch.drain, choices, batch.orders)
+                EventBatch(
+                    batch.now_s, batch.events, decisions, batch.stop, batch.drain, choices, batch.orders, batch.failure
+                )
             )
 
         try:

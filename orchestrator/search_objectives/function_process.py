@@ -168,5 +168,5 @@ def _find_fork_server(variables: Mapping[str, str]) -> ForkServer | None:
 def _describe_exit(end: CommandExit | None) -> Failed:
     if end is None:
         return Failed("the objective's process closed its connection to the worker")
-    hint = ", perhaps because the node ran out of memory" if end.code == -signal.SIGKILL else ""
+    hint = ", perhaps because the node ran out of memory" if end.code == -signal.SIGKILL and not end.memory_kill else ""
     return Failed(f"the objective's process {end.describe()}{hint}", "\n".join(end.tail), end.device_error)

@@ -66,6 +66,7 @@ from ripieno.orchestrator.worker_pools.federated_result_checks import Inspect, c
 from ripieno.orchestrator.worker_pools.gpu_probing import GpuProbing, Released
 from ripieno.orchestrator.worker_pools.gpu_retirement import Finding, GpuRetirement
 from ripieno.orchestrator.worker_pools.gradient_corruption_detection import GradientAuditor, Verdict
+from ripieno.orchestrator.worker_pools.memory_failures import MemoryFailures, explain_loss
 from ripieno.orchestrator.worker_pools.pending_request_timeouts import OutstandingAssignments
 from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_to_proto
 from ripieno.orchestrator.worker_pools.run_clock import RunClock
@@ -179,6 +180,7 @@ class RemotePool:
         self._silence = SilenceDetector(get_silence_limit_s(heartbeat_s), 5 * heartbeat_s)
         self._members: set[str] = set()  # members of a collective exchange, which send heartbeats more often
         self._next_check_s = 0.0
+        self.memory = MemoryFailures()
         self.usage = WorkerUsage()
         self.record_usage = self.usage.record
         self.exports = ExportStorage()
@@ -382,6 +384,8 @@ class RemotePool:
             self._is_interrupted = False
         if drain := self._drain_noticed:
             self._drain_noticed = False
+        if self.memory.run_failure:
+            return EventBatch(self._now_s(), (), failure=self.memory.run_failure)
         return EventBatch(self._now_s(), tuple(events), drain=drain)
 
     def _poll(self, deadline_s: float | None) -> tuple[list[Event], bool]:
@@ -470,6 +474,8 @@ class RemotePool:
     def died(self, member: str, reason: str) -> None:
         """Handle the launcher's report that a worker's process has exited."""
         self.starts.note_exit(member, reason)
+        if self.memory.note_exit(self._gpus.members.get(member), reason):
+            self._wake()
         with self._exits_changed:
             self._exits[member] = reason
             self._exits_changed.notify_all()
@@ -612,10 +618,11 @@ class RemotePool:
         if peer.shares:
             self._values.abandon(peer.process.hex())
         failure = Failure(Cause.PREEMPTED if blameless else cause, f"{worker} left: {reason}")
-        # the same code would exit on other workers too
-        if failure.cause is not Cause.PREEMPTED and is_self_inflicted(end := self._get_exit_reason(peer)):
+        end = "" if failure.cause is Cause.PREEMPTED else self._get_exit_reason(peer)
+        if is_self_inflicted(end):  # the same code would exit on other workers too
             failure = Failure(Cause.USER_ERROR, f"process exit: the worker process {end}")
         lost = self._outstanding.list_queued(worker)
+        failure = explain_loss(failure, worker, end, lost)
         # A work item that was being repeated has outputs from its first run, which must stay.
         ids = {str(item.work.id) for item in (*lost, *filter(None, [hung])) if item.attempt < FIRST_DIRECT_ATTEMPT}
         self._values.remove([name for name in self._values.names() if name.partition(".")[0] in ids])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
@@ -11,6 +12,7 @@ from typing import NamedTuple
 from ripieno.cluster.gpu_visibility import make_gpu_variables
 from ripieno.cluster.launchers import Member, ResourceRequest
 from ripieno.cluster.launchers.node_labels import NODE_ID
+from ripieno.cluster.node_memory.process_tags import ACCOUNT_VARIABLE
 
 
 class Loan(NamedTuple):
@@ -29,6 +31,8 @@ class Loan(NamedTuple):
                 yield member
                 continue
             environment = {**member.environment, **make_gpu_variables(self._select_gpus(member.needs.gpu, number))}
+            if account := os.environ.get(ACCOUNT_VARIABLE):  # the script's memory is borrowed too
+                environment[ACCOUNT_VARIABLE] = account
             needs = ResourceRequest(0.0, labels={NODE_ID: self.node_id})
             yield replace(member, needs=needs, environment=environment, borrows=True)
 

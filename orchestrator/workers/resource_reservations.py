@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from secrets import token_hex
 
-from ripieno.cluster.launchers import GPU_TYPE, READY_S, ResourceRequest
+from ripieno.cluster.launchers import GPU_TYPE, READY_S, Member, ResourceRequest
+from ripieno.cluster.node_memory.process_tags import ACCOUNT_VARIABLE, TRIALS_VARIABLE
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.shared_sections import Times
 
@@ -60,6 +63,15 @@ def list_initial_resources(spec: Spec) -> Sequence[ResourceRequest]:
 def list_max_resources(spec: Spec) -> Sequence[ResourceRequest]:
     """Return the resources of the aggregator and of the maximum number of workers."""
     return _list_resources(spec, spec.section.max_worker_count)
+
+
+def assign_memory_accounts(spec: Spec, members: Iterable[Member]) -> Iterator[Member]:
+    """Have a run's members on a node share their memory reservations. In a search, each counts alone."""
+    run = token_hex(6)
+    trials = {TRIALS_VARIABLE: "1"} if spec.searches_objective else {}
+    for number, member in enumerate(members):
+        account = f"{run}.{number}" if spec.search else run
+        yield replace(member, environment={**member.environment, **trials, ACCOUNT_VARIABLE: account})
 
 
 def _list_resources(spec: Spec, workers: int) -> Sequence[ResourceRequest]:

@@ -49,6 +49,7 @@ from ripieno.orchestrator.workers.ray_prestart import Prestart, build_worker_env
 from ripieno.orchestrator.workers.remote_rank_launcher import ENTRY as FURTHER
 from ripieno.orchestrator.workers.resource_reservations import (
     NODES_VARIABLE,
+    assign_memory_accounts,
     count_worker_hosts,
     get_aggregator_resources,
     get_wait_limit_s,
@@ -144,6 +145,7 @@ def open_remote_pool(
         if sites is None:
             raise
         raise NoPlace(describe_listen_error(str(sites.address), error)) from error  # the run can still be resumed
+    pool.memory.ends_run = not (spec.search or spec.compress or spec.command)
     if sites is not None:
         log.info("sites_awaited", address=pool.sites_at, sites=sorted(sites.names))
     try:
@@ -151,7 +153,7 @@ def open_remote_pool(
         nccl = {name: value for name, value in os.environ.items() if name.startswith(("NCCL_", "TORCH_NCCL_"))}
         members = (
             replace(member, environment={**member.environment, **output}, engine=pool.endpoint.address, defaults=nccl)
-            for member in (describe or describe_members)(started, spec, pool.endpoint)
+            for member in assign_memory_accounts(spec, (describe or describe_members)(started, spec, pool.endpoint))
         )
         scaling(started, spec, MemberSelection(spec, pool, launcher, members).resize, pool)
     except BaseException:

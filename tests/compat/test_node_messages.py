@@ -40,6 +40,7 @@ REPLIES = {
 }
 CALLS = {
     "activate": "environment",
+    "await_memory_kill": "",
     "check_engine": "address",
     "end": "id_",
     "node": "",

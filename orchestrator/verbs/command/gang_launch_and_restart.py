@@ -47,6 +47,9 @@ FINISHED = "command/finished_nodes"
 MAX_LOSSES, HEALTHY_S = 10, 600.0
 """The run fails after losing a worker MAX_LOSSES times in a row, each within HEALTHY_S of a start."""
 
+KILLED_CODE = 137
+"""The exit code of a command that was ended for lack of memory: that of SIGKILL in a shell."""
+
 FREE_RETRIES = 2
 """Restarts on other GPUs after device errors that no check confirms. Further ones are the command's own failures."""
 
@@ -232,6 +235,8 @@ class GangRestarts(Strategy):
             state.device_errors = 0
         if not ended:
             state.exit_code = 0
+        elif exhausted := causes.get(Cause.OUT_OF_MEMORY):
+            self._count_failure(exhausted, KILLED_CODE)
         elif faults:
             self._count_device_error(*faults[0])
         elif hung := causes.get(Cause.HUNG):
