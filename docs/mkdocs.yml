@@ -95,6 +95,7 @@ nav:
       - scheduling.md
       - administration.md
       - nodes.md
+      - memory.md
       - ray-jobs.md
       - autoscaling.md
       - run-code.md

@@ -89,7 +89,7 @@ class MemoryWatch:
         self._used_bytes: dict[int, int] = {}  # by tag
         self._measured_headroom = 0
         self._due_s = 0.0
-        self._baseline: Totals | None = None  # at the lowest usage since measuring began
+        self._baseline: Totals | None = None  # the lowest of each since measuring began
         self._incomplete_since_s = inf
 
     @contextmanager
@@ -110,6 +110,13 @@ class MemoryWatch:
         if (threshold := self._read_threshold()) is None:
             return
         self._threshold = threshold
+        try:
+            self._check_until_idle()
+        except BaseException:
+            self._notices.replace(set())  # the other watches would wait for this one to end its member
+            raise
+
+    def _check_until_idle(self) -> None:
         while True:
             pause_s = MIN_POLL_S
             with self._lock, suppress(OSError):  # another watch is ending its member, or descriptors have run out
@@ -210,7 +217,7 @@ class MemoryWatch:
         if not (usages := self._read_usages(limit)):
             return None
         totals = Totals(limit.used_bytes, sum(usage.used_bytes for usage in usages))
-        self._baseline = min(totals, self._baseline or totals)
+        self._baseline = Totals(*map(min, totals, self._baseline or totals))
         headroom = self._find_headroom(limit)
         if headroom >= margin_bytes or rules.is_foreign_growth(self._baseline, totals, limit.total_bytes):
             return None

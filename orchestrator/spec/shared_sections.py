@@ -223,7 +223,7 @@ class PerWorker(Section):
         ge=0,
         le=1e6,
         description="GB of host memory to reserve. A worker is placed only on a node with that much unreserved memory. "
-        "The amount does not limit what the worker can use",
+        "It may use more, but if the node runs short, the run that is furthest above its reservation ends",
     )
     gpu_type: str | None = Field(
         default=None, description="required GPU model, by its name in Ray, such as H100 or A10G. Default: any GPU"
