@@ -22,6 +22,7 @@ from ripieno.cluster.launchers import (
     RayLauncher,
     ResourceRequest,
     get_node_host,
+    has_other_hosts,
 )
 from ripieno.cluster.launchers.granted_ray_launcher import GrantedRayLauncher
 from ripieno.cluster.launchers.node_grant import get_grant_channel
@@ -94,10 +95,11 @@ def make_ray_pool_opener(
         granted = None
         try:
             prestart.wait()
-            fork_server, host = (
-                select_fork_server(prestart.fork_server, spec, started.hash_seed),
-                find_own_host(prestart.address),
-            )
+            host = find_own_host(prestart.address)
+            # On another host, a controller's fork server would first import torch and MLflow, which take seconds.
+            is_remote_command = spec.command and host and prestart.address and has_other_hosts(prestart.address)
+            existing = None if is_remote_command else prestart.fork_server
+            fork_server = select_fork_server(existing, spec, started.hash_seed)
             code = pack_code(started.folder, started.paths) if host else {}
             options = prestart.address, fork_server, code, should_wait, spec.resources.placement
             if (channel := get_grant_channel()) is not None:
