@@ -8,7 +8,10 @@ from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
 
-from ripieno.cluster.gpu_visibility import read_visible_gpus
+from ripieno.cluster.gpu_visibility import CUDA_VARIABLE, HIP_VARIABLE, ROCR_VARIABLE, read_visible_gpus
+from ripieno.private_names import get_private
+
+AMD_DRIVER = Path("/dev/kfd")
 
 
 def count_local_gpus() -> int:
@@ -34,7 +37,29 @@ def count_installed_gpus() -> int:
         with suppress(OSError, subprocess.SubprocessError):
             listed = subprocess.run(["nvidia-smi", "-L"], capture_output=True, text=True, check=True, timeout=30)
             return sum(line.startswith("GPU ") for line in listed.stdout.splitlines())
-    return len(list(Path("/dev").glob("nvidia[0-9]*")))
+    return len(list(Path("/dev").glob("nvidia[0-9]*"))) or _count_amd_gpus()
+
+
+def _count_amd_gpus() -> int:
+    """Ask Ray, because a machine has the driver's file also for graphics that ROCm cannot use."""
+    if not AMD_DRIVER.exists():
+        return 0
+    import ray
+
+    manager = get_private(ray, "_private.accelerators.AMDGPUAcceleratorManager")
+    return int(manager.get_current_node_num_accelerators())
+
+
+def explain_ignored_variable() -> str:
+    """Return why a Ray that starts here would not keep to the selected AMD GPUs, or ""."""
+    given = [name for name in (CUDA_VARIABLE, ROCR_VARIABLE) if os.environ.get(name)]
+    if not given or HIP_VARIABLE in os.environ or not _count_amd_gpus():
+        return ""
+    name = given[0]
+    return (
+        f"{name} is {os.environ[name]}, but Ray selects AMD GPUs by {HIP_VARIABLE}. "
+        f"Set {HIP_VARIABLE}={','.join(read_visible_gpus() or ())}, and leave {CUDA_VARIABLE} unset."
+    )
 
 
 def get_host_address() -> str:

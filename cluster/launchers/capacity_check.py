@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from ripieno.cluster.gpu_count_and_ip import count_local_gpus
-from ripieno.cluster.launchers.errors import CannotFit
+from ripieno.cluster.gpu_count_and_ip import count_local_gpus, explain_ignored_variable
+from ripieno.cluster.launchers.errors import CannotFit, GpuSelectionIgnored
 from ripieno.cluster.launchers.launcher_interface import GB, ResourceRequest
 from ripieno.cluster.launchers.node_labels import format_labels, matches_labels
 from ripieno.cluster.launchers.ray_queries import read_cluster
@@ -13,6 +13,8 @@ from ripieno.machine_size import measure_machine
 
 UNITS = 10_000
 """Ray's fixed-point units per CPU or GPU. They avoid rounding errors such as 0.6 - 0.5 < 0.1."""
+
+ANY_CPUS = 1e9
 
 
 def check_fits(address: str | None, needs: Sequence[ResourceRequest], *, may_grow: bool = False) -> Mapping[str, float]:
@@ -27,19 +29,34 @@ def check_fits(address: str | None, needs: Sequence[ResourceRequest], *, may_gro
         The cluster's total resources, used or not, as {"CPU": …, "GPU": …}.
 
     Raises:
-        NoCluster, TokenRefused, CannotFit: Within a few seconds.
+        NoCluster, TokenRefused, CannotFit, GpuSelectionIgnored: Within a few seconds.
     """
     if address is None:
-        _require_memory(needs, [ResourceRequest(memory_gb=measure_machine().memory_bytes / GB)], "this machine")
-        gpus = float(count_local_gpus())
+        if any(need.gpu for need in needs) and (why := explain_ignored_variable()):
+            raise GpuSelectionIgnored(why)
+        (machine,) = list_node_resources(None)
+        _require_memory(needs, [machine], "this machine")
+        gpus = machine.gpu
         require_capacity([need._replace(cpu=0.0) for need in needs], [ResourceRequest(0.0, gpus)], "this machine")
         return {"CPU": _sum([*map(_to_units, needs)]).cpu, "GPU": gpus}
     state = read_cluster(address)
     nodes = [node.total for node in state.nodes]
     if not (may_grow and state.autoscaler):
-        require_capacity(needs, nodes, "the cluster")
-        _require_memory(needs, nodes, "the cluster")
+        require_places(needs, nodes, "the cluster")
     return {"CPU": sum(node.cpu for node in nodes), "GPU": sum(node.gpu for node in nodes)}
+
+
+def list_node_resources(address: str | None) -> list[ResourceRequest]:
+    """Return the resources of each node; see `check_fits` for `address`. Raises NoCluster or TokenRefused."""
+    if address is None:
+        return [ResourceRequest(ANY_CPUS, float(count_local_gpus()), {}, measure_machine().memory_bytes / GB)]
+    return [node.total for node in read_cluster(address).nodes]
+
+
+def require_places(needs: Sequence[ResourceRequest], nodes: Sequence[ResourceRequest], where: str) -> None:
+    """Check the members' CPUs, GPUs, labels and memory against the nodes. Raises CannotFit."""
+    require_capacity(needs, nodes, where)
+    _require_memory(needs, nodes, where)
 
 
 def require_capacity(needs: Sequence[ResourceRequest], nodes: Sequence[ResourceRequest], where: str) -> None:

@@ -43,6 +43,10 @@ class StartFailed(ClusterError):
         return f"Ray did not start on this machine: {self.problem}. If the machine is overloaded, try again later."
 
 
+class GpuSelectionIgnored(ClusterError):
+    """Ray would not follow the variable that selects this machine's GPUs. The argument is the whole message."""
+
+
 class TokenRefused(ClusterError):
     """A Ray cluster rejected this process's authentication token."""
 
