@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
-from math import ceil
+from typing import TYPE_CHECKING
 
 import structlog
 
@@ -13,6 +13,9 @@ from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.validation_errors import Violation
 from ripieno.orchestrator.workers.ray_prestart import Prestart
+
+if TYPE_CHECKING:
+    from ripieno.cluster.launchers import CannotFit, ResourceRequest
 
 log = structlog.get_logger(__name__)
 
@@ -26,9 +29,10 @@ def make_capacity_check(prestart: Prestart) -> Callable[[Spec], Iterator[Violati
         from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE
 
         try:
-            _warn_of_unused_gpus(spec, _check_fits(spec, prestart).get("GPU", 0.0))
+            _warn_of_unused_gpus(spec, prestart, _check_fits(spec, prestart).get("GPU", 0.0))
         except CannotFit as error:
-            yield Violation(((spec.verb, "workers"), ("resources", "per_worker")), f"{spec.verb}.workers: {error}")
+            why = _explain_excess(spec, prestart, error)
+            yield Violation(((spec.verb, "workers"), ("resources", "per_worker")), f"{spec.verb}.workers: {why}")
         except ClusterError as error:
             # A controller never retries an invalid spec, but does retry a run whose workers could not be launched.
             if not (isinstance(error, NoCluster) and NODES_VARIABLE in os.environ):
@@ -39,20 +43,39 @@ def make_capacity_check(prestart: Prestart) -> Callable[[Spec], Iterator[Violati
     return iter_violations
 
 
-def _warn_of_unused_gpus(spec: Spec, available: float) -> None:
+def _explain_excess(spec: Spec, prestart: Prestart, error: CannotFit) -> str:
+    from ripieno.orchestrator.preflight.resource_hints import suggest_fit
+
+    if options := suggest_fit(spec, _list_nodes(prestart)):
+        return f"this run needs {error.needed} at once, but {error.available}. It fits with {options}"
+    return str(error)
+
+
+def _list_nodes(prestart: Prestart) -> Sequence[ResourceRequest]:
+    """Return the nodes for a hint, or none if the cluster no longer responds."""
+    from ripieno.cluster.launchers import ClusterError
+    from ripieno.cluster.launchers.capacity_check import list_node_resources
+    from ripieno.cluster.launchers.ray_connection import get_script_address
+
+    try:
+        return list_node_resources(prestart.address or get_script_address())
+    except ClusterError:
+        return ()
+
+
+def _warn_of_unused_gpus(spec: Spec, prestart: Prestart, available: float) -> None:
     """Warn unless the spec asks for no GPU, or a controller shares the GPUs among runs."""
-    from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE, list_max_resources
+    from ripieno.orchestrator.preflight.resource_hints import count_used_gpus, suggest_more_gpus
+    from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE
 
     per_worker = spec.resources.per_worker
     declines = "gpu" in per_worker.model_fields_set and not per_worker.gpu
     if not available or declines or spec.served or NODES_VARIABLE in os.environ:
         return
-    used = sum(need.gpu for need in list_max_resources(spec))
-    if 0 < per_worker.gpu < 1:
-        used = ceil(spec.section.max_worker_count / int(1 / per_worker.gpu))
-    if used < available:
-        fix = "add workers or raise resources.per_worker.gpu" if used else "set resources.per_worker.gpu to 1"
-        log.warning("gpus_unused", used=int(used), available=int(available), so=f"to use more, {fix}")
+    if (used := count_used_gpus(spec)) < available:
+        options = suggest_more_gpus(spec, _list_nodes(prestart))
+        hint = {"so": f"to use more, pass {options}"} if options else {}
+        log.warning("gpus_unused", used=used, available=int(available), **hint)
 
 
 def require_capacity(spec: Spec, prestart: Prestart) -> Mapping[str, float]:

@@ -29,8 +29,9 @@ def check_placement(group: Group, ranks: Sequence[int], device: torch.device) ->
     for (name, gpu), sharing in users.items():
         if gpu and len(sharing) > 1:
             raise LoopError(
-                f"{format_ranks(sharing)} would share the GPU {gpu} on {name}, but NCCL needs one for each rank. Pass "
-                f"`--gpus {len(ranks)}` to `ripieno run`, and move the model to the GPU with the index LOCAL_RANK."
+                f"{format_ranks(sharing)} would share the GPU {gpu} on {name}, but NCCL needs one for each rank. If "
+                f"there are that many, pass `--gpus {len(ranks)}` to `ripieno run`, and move the model to the GPU with "
+                "the index LOCAL_RANK. Otherwise start fewer ranks, or keep the model on the CPU."
             )
     return sum(name == host for name, _ in places)
 
