@@ -2,6 +2,7 @@
 #
 #   PYTHON=/path/to/python3   interpreter; default: the first found of python3.11, 3.12, 3.13 and python3
 #   TORCH_INDEX=URL           package index for torch; https://download.pytorch.org/whl/cpu is the small CPU-only build
+#   WORKER_GPUS=N             GPUs for each of the eight workers of `make run`: 0.125 on one GPU, 1 on eight
 SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
@@ -50,7 +51,8 @@ $(STAMP): $(RUNS)
 install: $(STAMP)  ## create .venv with all dependencies, as pinned in constraints.txt
 
 run: $(RUNS)     ## train, federate and search at once under a controller, then register an ensemble
-	@$(BIN)/ripieno submit --local examples/parallel_runs/{train,federate,search,ensemble}.yaml
+	@$(BIN)/ripieno submit --local examples/parallel_runs/{train,federate,search,ensemble}.yaml \
+	  $(if $(WORKER_GPUS),--set resources.per_worker.gpu=$(WORKER_GPUS))
 
 train: $(RUNS)   ## train on Fashion-MNIST (or MNIST-1D) with 4 Ray workers, one of them slow
 	@$(BIN)/ripieno run examples/fashion_mnist/train.yaml

@@ -1,6 +1,7 @@
 """An ordinary training script with backup workers. Start it with `ripieno run --`, `torchrun` or `python`."""
 
 import argparse
+import os
 import signal
 import time
 
@@ -18,8 +19,15 @@ parser.add_argument("--epochs", type=int, default=10)
 parser.add_argument("--delay", type=float, default=0.05, help="seconds of sleep that stand for a larger model")
 parser.add_argument("--slow-rank", type=int, help="a rank that sleeps five times as long")
 parser.add_argument("--crash-rank", type=int, help="a rank that is killed after the first epoch")
+parser.add_argument("--cpu", action="store_true", help="use no GPU, for several nodes on one machine")
 parser.add_argument("--output", default="model.pt")
 args = parser.parse_args()
+
+device = torch.device("cpu")
+gpu = None if args.cpu else torch.accelerator.current_accelerator(check_available=True)
+if gpu and torch.accelerator.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", 1)):  # ranks cannot share one
+    device = torch.device(gpu.type, int(os.environ.get("LOCAL_RANK", 0)))
+    torch.accelerator.set_device_index(device)
 
 init_process_group()
 rank, data = dist.get_rank(), digits(Split.TRAIN)
@@ -28,7 +36,7 @@ loader = DataLoader(data, batch_size=16, sampler=sampler)
 test_images, test_labels = next(iter(DataLoader(digits(Split.TEST), batch_size=1000)))
 
 torch.manual_seed(0)
-net = nn.Sequential(nn.Flatten(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+net = nn.Sequential(nn.Flatten(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10)).to(device)
 net.register_forward_hook(lambda *_: time.sleep(args.delay * (5 if rank == args.slow_rank else 1)))
 optimizer = torch.optim.AdamW(net.parameters(), lr=0.02)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.epochs * len(loader))
@@ -38,7 +46,7 @@ loader = model.share(loader)
 for epoch in model.epochs(args.epochs):
     sampler.set_epoch(epoch)
     for images, labels in loader:
-        nn.functional.cross_entropy(model(images), labels).backward()
+        nn.functional.cross_entropy(model(images.to(device)), labels.to(device)).backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         scheduler.step()
@@ -47,9 +55,10 @@ for epoch in model.epochs(args.epochs):
         signal.raise_signal(signal.SIGKILL)
     if rank == 0:
         with torch.no_grad():
-            accuracy = (net(test_images).argmax(1) == test_labels).float().mean()
+            accuracy = (net(test_images.to(device)).argmax(1).cpu() == test_labels).float().mean()
         print(f"epoch {epoch}: test accuracy {accuracy:.3f}")
 
 if rank == 0:
-    torch.save(net.state_dict(), args.output)
+    print(f"trained on {device}")
+    torch.save({name: tensor.cpu() for name, tensor in net.state_dict().items()}, args.output)
 dist.destroy_process_group()
