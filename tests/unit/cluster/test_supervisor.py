@@ -52,7 +52,7 @@ def test_arguments_environment_and_exit_code_pass_unchanged(tmp_path):
     command = SupervisedCommand(
         python(source, *arguments), env={"A": "b"}, cwd=tmp_path, on_line=lambda *line: lines.append(line)
     )
-    assert command.wait() == (1, False, ("bad \\x1b",), "")
+    assert command.wait() == (1, False, ("bad \\x1b",), "", "")
     assert sorted(lines) == [("stderr", "bad \x1b"), ("stdout", f"{arguments} b {tmp_path}")]
 
 
