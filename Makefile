@@ -85,13 +85,13 @@ check: $(STAMP)  ## check formatting, lint, types, import rules, generated files
 	@$(BIN)/python docs/spec_reference.py --check
 	@$(BIN)/python docs/cli_reference.py --check
 	@$(BIN)/python -m docs.benchmark_tables --check
-	@site=$$(mktemp -d) && trap 'rm -rf "$$site"' EXIT && NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet --strict -f docs/mkdocs.yml -d "$$site"
+	@site=$$(mktemp -d) && trap 'rm -rf "$$site"' EXIT && NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict -f docs/mkdocs.yml -d "$$site"
 
 docs: $(STAMP)   ## build the manual into site/
 	@$(BIN)/python docs/spec_reference.py
 	@$(BIN)/python docs/cli_reference.py
 	@$(BIN)/python -m docs.benchmark_tables
-	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet --strict -f docs/mkdocs.yml -d "$(CURDIR)/site"
+	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict -f docs/mkdocs.yml -d "$(CURDIR)/site"
 	@echo "site/index.html"
 
 format: $(STAMP) ## format the code and apply lint fixes
