@@ -95,6 +95,9 @@ ON_OTHER_GPUS = "on_other_gpus"
 CONFIRMED_FAULT = "confirmed_fault"
 """A metric of a failed COMMAND: a check has found its GPUs at fault, so its retry counts toward no limit."""
 
+CAUGHT_ERROR = "caught_error"
+"""A metric of work whose output holds an error of user code. The work is repeated if its GPU is at fault."""
+
 REPLACE_RANKS = "replace_ranks"
 """Has a command's worker restart its killed ranks one by one from now on, and kill those in the parameter `kill`."""
 

@@ -20,7 +20,7 @@ from ripieno.cluster.gpu_probe import ProbeResult
 from ripieno.cluster.launchers import Launcher
 from ripieno.cluster.launchers.node_grant import get_grant_channel
 from ripieno.cluster.worker_connections import Peer
-from ripieno.orchestrator.core.event_and_action_types import Cause, Failure
+from ripieno.orchestrator.core.event_and_action_types import CAUGHT_ERROR, Cause, Failure
 from ripieno.orchestrator.worker_pools.connection_event_queue import PeerJoined, PeerLeft, PeerResult
 from ripieno.orchestrator.worker_pools.gpu_retirement import Finding, GpuRetirement, Location
 
@@ -31,7 +31,10 @@ VALID_S = 120.0
 """Time for which a probe's result also applies to later failures of the same kind."""
 
 KIND_CHARS = 40
-PROBED_CAUSES = (Cause.USER_ERROR, Cause.DEVICE_ERROR, Cause.OUT_OF_MEMORY)
+PROBED_CAUSES = (Cause.USER_ERROR, Cause.DEVICE_ERROR, Cause.OUT_OF_MEMORY, Cause.UNFIT)
+
+CAUGHT = Failure(Cause.USER_ERROR, "a client failed")
+"""The failure that the metric CAUGHT_ERROR stands for."""
 
 _log = structlog.get_logger(__name__)
 
@@ -121,7 +124,8 @@ class GpuProbing:
         peer = notification.peer
         if isinstance(notification, PeerJoined):
             return self._run_in_background(lambda: self._read_memory(peer))
-        failure = notification.result.failure
+        result = notification.result
+        failure = CAUGHT if CAUGHT_ERROR in result.metrics else result.failure
         if failure is None or failure.cause not in PROBED_CAUSES or not self._gpus.is_connected(peer):
             return None
         if failure.cause is Cause.DEVICE_ERROR and classify_device_error(failure.message) == "hardware":

@@ -63,7 +63,7 @@ from ripieno.orchestrator.worker_pools.connection_event_queue import (
 from ripieno.orchestrator.worker_pools.device_error_attribution import DeviceErrorAttribution
 from ripieno.orchestrator.worker_pools.export_storage import ExportStorage
 from ripieno.orchestrator.worker_pools.federated_result_checks import Inspect, check_site_result
-from ripieno.orchestrator.worker_pools.gpu_probing import GpuProbing, Released
+from ripieno.orchestrator.worker_pools.gpu_probing import CAUGHT, GpuProbing, Released
 from ripieno.orchestrator.worker_pools.gpu_retirement import Finding, GpuRetirement
 from ripieno.orchestrator.worker_pools.gradient_corruption_detection import GradientAuditor, Verdict
 from ripieno.orchestrator.worker_pools.memory_failures import MemoryFailures, explain_loss
@@ -518,6 +518,8 @@ class RemotePool:
         elif not peer.site:
             if result.failure is not None and (finding or result.failure.cause is Cause.DEVICE_ERROR):
                 return self._handle_device_error(assignment, result, result.failure, finding)
+            if finding and self._gpus.can_retire(self._gpus.locate(peer.worker)):
+                return self._handle_device_error(assignment, result, CAUGHT, finding)
             self._device_errors.observe(work, result)
             result = self._device_errors.add_retired_gpus(work, result)
         if work.kind == LEASE and result.failure is not None and result.failure.cause is Cause.TIMEOUT:

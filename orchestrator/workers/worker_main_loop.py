@@ -6,6 +6,7 @@ import json
 import signal
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import cache
 from pathlib import Path
@@ -121,8 +122,10 @@ def describe_device(settings: WorkerSettings) -> WorkerSettings:
         return settings
     from ripieno.trainers.devices import find_accelerator, get_device_name
 
-    gpu = find_accelerator()
-    return settings if gpu is None else replace(settings, labels={**settings.labels, DEVICE: get_device_name(gpu)})
+    with suppress(RuntimeError):  # a broken GPU fails the first work instead, and is then probed
+        if (gpu := find_accelerator()) is not None:
+            return replace(settings, labels={**settings.labels, DEVICE: get_device_name(gpu)})
+    return settings
 
 
 def work_for_engine(settings: WorkerSettings, make_execute: MakeExecute) -> None:

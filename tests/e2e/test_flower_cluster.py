@@ -11,7 +11,9 @@ import psutil
 import pytest
 from safetensors.numpy import load_file
 
+from tests.e2e.test_node_probes import run_here
 from tests.e2e.test_nodes import speed_up_nodes, start_team
+from tests.support import breakable_gpus
 from tests.support.controller_deployment import eventually
 from tests.support.fork_server import get_fork_server
 from tests.support.standin.processes import PATHS, make_environment
@@ -77,3 +79,14 @@ def test_a_project_uses_all_gpus_and_gives_flowers_weights_although_its_processe
         assert len(read_places(1)) == 16
         weights = load_file(run.outcome.model_file)["0"]
         np.testing.assert_allclose(weights, np.load(plain / "final.npy"), rtol=0, atol=1e-9)
+
+
+def test_a_broken_gpu_costs_no_client_its_update(tmp_path, monkeypatch):
+    monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "0")
+    plain = shutil.copytree(PROJECT, tmp_path / "plain")
+    subprocess.run([sys.executable, "plain_run.py"], cwd=plain, check=True)
+    project = shutil.copytree(PROJECT, tmp_path / "project")
+    breakable_gpus.break_gpu(project, 0)
+    status, output = run_here(project, 2, flower={"workers": 2})
+    assert (status, output.count("device_retired")) == (0, 1), output
+    np.testing.assert_allclose(np.load(project / "final.npy"), np.load(plain / "final.npy"), rtol=0, atol=1e-9)

@@ -2,6 +2,7 @@
 
 import json
 import os
+import sys
 from collections import Counter
 from pathlib import Path
 
@@ -13,10 +14,15 @@ from ripieno.orchestrator.controller.run_queue import Queue
 from tests.e2e.test_nodes import NOTE, read_tries, speed_up_nodes, start_team
 from tests.support import breakable_gpus, nvml_stand_in, standin
 from tests.support.controller_deployment import eventually
+from tests.support.fork_server import get_fork_server
 from tests.support.ray_cluster import drain
+from tests.support.standin.processes import PATHS
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(900)]
 soak = pytest.mark.soak
+
+OWN_FORK_SERVER = {"variables": {"ANY": "1"}}
+"""An `environment`, with which a run has a fork server of its own. That one loads the stand-in."""
 
 OBJECTIVE = """
 import torch
@@ -31,6 +37,26 @@ def score(config):
     return {"loss": abs(loss - 5) / (config["x"] - 9)}
 """
 """It hides a GPU's error behind another, and has one of its own at 9."""
+
+SEARCHING_SCRIPT = """
+import os
+
+import ripieno
+
+TRIES = os.path.abspath("trials.tries")
+
+
+def score(config):
+    with open(TRIES, "a") as tries:
+        print(os.environ["NODE"], file=tries)
+    assert os.environ["NODE"] != "n0"
+    return {"loss": config["x"]}
+
+
+space = {"x": {"choice": [1, 2, 3, 4]}}
+options = {"resources": {"per_worker": {"gpu": 1}}, "tracking": {"enabled": False}}
+ripieno.search(score, space, metric="loss", method="grid", workers=1, **options)
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -75,7 +101,9 @@ def test_a_command_fails_with_its_own_status_if_every_probe_fails(tmp_path):
 
 @soak
 @pytest.mark.parametrize("kind", ["commands", "task"])
-def test_runs_leave_a_node_on_which_cuda_stops_starting(tmp_path, kind):
+def test_runs_leave_a_node_on_which_cuda_stops_starting(tmp_path, monkeypatch, kind):
+    get_fork_server()  # other tests share it, so it must start without the stand-in
+    monkeypatch.syspath_prepend(PATHS[0])
     with start_team(tmp_path, []) as team:
         for name, gpus in (("n0", 1), ("n1", 2)):
             team.add_node(name, gpus, **breakable_gpus.make_environment(tmp_path / name))
@@ -84,7 +112,12 @@ def test_runs_leave_a_node_on_which_cuda_stops_starting(tmp_path, kind):
         names = [f"probed-{kind}-{number}" for number in range(1 if kind == "task" else 3)]
         for name in names:
             if kind == "task":
-                team.submit(name, task="node_work:Held", train={"workers": 1, "batch_size": 1000, "epochs": 1})
+                team.submit(
+                    name,
+                    task="node_work:Held",
+                    train={"workers": 1, "batch_size": 1000, "epochs": 1},
+                    environment=OWN_FORK_SERVER,
+                )
             else:
                 team.submit(name, "[ ! -e $BREAKABLE_GPUS/broken ]", gpu=0.5)
         team.finish(*names)
@@ -132,3 +165,13 @@ def test_only_a_node_that_dies_without_notice_is_suspect_when_it_returns(tmp_pat
             team.add_node(name, 0)
         eventually(lambda: "absent" not in team.list_states().values())
         assert team.list_states() == {"n0": "ready", "n1": "ready", "n2": "suspect"}
+
+
+@soak
+def test_a_submitted_scripts_search_waits_for_the_operators_check_too(tmp_path):
+    with start_team(tmp_path, [1, 2], "--node-check", f"[ ! -e {tmp_path}/$NODE.broken ]") as team:
+        Path("n0.broken").touch()
+        Path("searching.py").write_text(SEARCHING_SCRIPT)
+        team.submit("checked-script", f"{sys.executable} searching.py", gpu=0)
+        team.finish("checked-script")
+        assert Counter(read_tries("trials")) == {"n0": 1, "n1": 4}

@@ -21,6 +21,7 @@ def train(message, context):
     context.state["visits"] = MetricRecord({"count": visits})
     with Path(f"places-{number}").open("a") as places:
         places.write(f"{os.environ.get('NODE')}:{os.environ.get('CUDA_VISIBLE_DEVICES')}\n")
+    assert not Path(f"broken-{os.environ.get('CUDA_VISIBLE_DEVICES')}").exists()
     while Path(f"hold-{number}").exists():
         time.sleep(0.1)
     partition = context.node_config["partition-id"]

@@ -12,7 +12,7 @@ from flwr.common.constant import ErrorCode
 
 from ripieno.orchestrator.user_code.written_files import WrittenFiles
 from ripieno.orchestrator.verbs.flower.simulation.app_loading import enter_project, load_app, seed_process
-from ripieno.orchestrator.verbs.flower.simulation.reports import ClientCall, ClientReply, ProjectSettings
+from ripieno.orchestrator.verbs.flower.simulation.reports import ClientCall, ClientReply, PickledReply, ProjectSettings
 from ripieno.orchestrator.workers.work_item_execution import classify_error
 from ripieno.trainers import keep_freed_memory
 from ripieno.trainers.rng_seeding import derive_seed
@@ -20,7 +20,7 @@ from ripieno.trainers.tasks.flower.client_app_calls import build_node_config, ca
 
 
 def serve(connection: Connection, settings: ProjectSettings) -> None:
-    """Confirm the import, and answer each pickled `ClientCall` with a pickled `ClientReply`; see `IsolatedProcess`."""
+    """Confirm the import, and answer each pickled `ClientCall` with a `PickledReply`; see `IsolatedProcess`."""
     keep_freed_memory()
     project = enter_project(settings.project)
     run_config = project.build_run_config(settings.run_config)
@@ -43,4 +43,5 @@ def serve(connection: Connection, settings: ProjectSettings) -> None:
             reply = Message(Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, failure.message), reply_to=call.message)
             state = call.state
         changed = None if state == call.state else state
-        connection.send(pickle.dumps(ClientReply(call.client, reply, changed, written.take_new_paths())))
+        pickled = pickle.dumps(ClientReply(call.client, reply, changed, written.take_new_paths()))
+        connection.send(PickledReply(pickled, reply.has_error()))

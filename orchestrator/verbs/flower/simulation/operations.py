@@ -13,6 +13,7 @@ from msgspec import structs
 
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.core.event_and_action_types import (
+    CAUGHT_ERROR,
     CHECKPOINT,
     FLOWER_CLIENT,
     FLOWER_ROUND,
@@ -142,7 +143,9 @@ def _run_client(inputs: Mapping[str, Tensors], params: ProjectParams, context: C
         call = bytes(view_bytes(inputs[MESSAGE][DATA]))
         reply = session.deliver(params.client, call, params.patience_s, context.interrupted)
     _clients.keep(key, session)
-    return {} if reply is None else {REPLY: {DATA: wrap_bytes(reply)}}, {}
+    if reply is None:
+        return {}, {}
+    return {REPLY: {DATA: wrap_bytes(reply.data)}}, {CAUGHT_ERROR: 1.0} if reply.has_error else {}
 
 
 def _run_round(inputs: Mapping[str, Tensors], params: ProjectParams, context: Context) -> Outputs:

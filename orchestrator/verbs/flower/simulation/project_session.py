@@ -11,6 +11,7 @@ import torch
 from ripieno.orchestrator.core.event_and_action_types import Cause, Failure
 from ripieno.orchestrator.verbs.flower.simulation.reports import (
     Outgoing,
+    PickledReply,
     ProjectSettings,
     Report,
     ServerNews,
@@ -48,7 +49,7 @@ class ClientSession:
         self._process = IsolatedProcess("the ClientApp", CLIENT_MODULE, settings)
         self._is_loaded = False
         self._running: Hashable = None
-        self._replies: dict[Hashable, bytes] = {}
+        self._replies: dict[Hashable, PickledReply] = {}
 
     def wait_until_loaded(self, interrupted: Callable[[], bool]) -> None:
         """Wait until the ClientApp is imported. Raises WorkFailed."""
@@ -57,7 +58,9 @@ class ClientSession:
                 self._process.receive(interrupted)
             self._is_loaded = True
 
-    def deliver(self, key: Hashable, call: bytes, patience_s: float, interrupted: Callable[[], bool]) -> bytes | None:
+    def deliver(
+        self, key: Hashable, call: bytes, patience_s: float, interrupted: Callable[[], bool]
+    ) -> PickledReply | None:
         """Return the reply, or None after `patience_s`. The same `key` then continues the wait. Raises WorkFailed."""
         self.wait_until_loaded(interrupted)
         while key not in self._replies:
@@ -168,7 +171,7 @@ class ProjectSession(ServerSession):
         if (running := self._running) is not None:
             patience_s = max(POLL_S, self._deadline_s - monotonic())
             if reply := self._clients.deliver(running.client, running.call, patience_s, interrupted):
-                replies.append(reply)
+                replies.append(reply.data)
                 self._running = None
         request = ServerRequest(replies, capacity=int(self._running is None), patience_s=0.0)
         for message in self.exchange(request, interrupted).messages:

@@ -118,3 +118,10 @@ class ServerNews(Struct):
     messages: list[Outgoing] = []
     has_more: bool = False
     is_blocked: bool = False
+
+
+class PickledReply(NamedTuple):
+    """A `ClientReply` that a worker passes on unopened."""
+
+    data: bytes
+    has_error: bool
