@@ -9,10 +9,12 @@ from typing import TypeAlias
 
 from ripieno.cluster.launchers import CannotFit, ResourceRequest
 from ripieno.cluster.launchers.capacity_check import require_places
-from ripieno.orchestrator.preflight.validate_spec import check_statically
+from ripieno.orchestrator.preflight.exception_conversion import run_guarded
+from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.multi_stage_specs import extract_stage
-from ripieno.orchestrator.spec.validation_errors import SpecInvalid
+from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides
 from ripieno.orchestrator.workers.resource_reservations import (
     get_aggregator_resources,
     get_worker_resources,
@@ -100,13 +102,13 @@ def _find_accepted(spec: Spec, nodes: Nodes, choices: Iterable[Sequence[Settings
         if spec.flower is not None:  # without this key, its resources would be divided among its clients
             settings.setdefault("flower.workers", spec.section.initial_worker_count)
         overrides = [f"{key}={value:g}" for key, value in settings.items()]
+        changed, broken = validate_fields(apply_overrides(Source(data), overrides))
+        if broken or any(run_guarded((), validate_spec, changed)) or count_used_gpus(changed) < least_gpus:
+            continue
         try:
-            changed = check_statically(data, overrides)
-            if count_used_gpus(changed) < least_gpus:
-                continue
             for stage in _list_stages(changed):
                 require_places(list_initial_resources(stage), nodes, "")
-        except (SpecInvalid, CannotFit):
+        except CannotFit:
             continue
         return " ".join(f"--set {override}" for override in overrides)
     return ""
