@@ -15,6 +15,8 @@ OWNER = ".owner"
 SCRATCH = ".ripieno-scratch"
 """Marks a folder whose values are useless once its owner is gone."""
 
+TEMPORARY_PREFIX = "ripieno-scratch-"
+
 PROCESS = secrets.token_hex(4)  # pids may collide between containers
 _numbers = count()
 
@@ -24,7 +26,7 @@ def reap(parent: Path, prefix: str, keep: Path | None = None) -> list[Path]:
 
     Safe at any time and from any process, because a live owner holds a lock that is visible across containers.
     """
-    found = (path for path in sorted(parent.iterdir()) if path.name.startswith((prefix, f".{prefix}")))
+    found = sorted(Path(entry) for entry in list_entries(parent) if entry.name.startswith((prefix, f".{prefix}")))
     return [path for path in found if path != keep and reap_folder(path)]
 
 
@@ -39,6 +41,12 @@ def reap_scratch(parent: Path) -> None:
         for entry in list(list_entries(parent)):
             if os.access(f"{entry.path}/{SCRATCH}", os.F_OK):
                 reap_folder(Path(entry.path))
+
+
+def reap_temporary(parent: Path) -> None:
+    """Remove the folders of `make_scratch_folder` whose owner is gone. Never raises."""
+    with suppress(OSError):  # another process may be cleaning up too
+        reap(parent, TEMPORARY_PREFIX)
 
 
 def reap_folder(path: Path, move_to: Path | None = None) -> bool:

@@ -21,7 +21,7 @@ from typing import NoReturn
 from ripieno.cluster.child_process_entry_points import call_entry, reopen_standard_streams
 from ripieno.cluster.forkserver.protocol import HEAD, STREAMS, Request, send_status
 from ripieno.cluster.node_memory.process_tags import adopt_tag
-from ripieno.cluster.shared_memory_cleanup import reap_scratch
+from ripieno.cluster.shared_memory_cleanup import reap_scratch, reap_temporary
 
 LINGER_S = 5.0
 """Idle time after which a fork server without connections exits."""
@@ -47,7 +47,7 @@ def serve(listener: socket.socket) -> None:
     """Serve requests until there has been no connection for LINGER_S.
 
     An idle connection keeps the server alive. A requester is notified when its child exits. If the requester
-    disconnects, the child and its process group are killed, and their scratch folders in shared memory are removed.
+    disconnects, the child and its process group are killed, and their scratch folders are removed.
     """
     connections: dict[int, socket.socket] = {}
     try:
@@ -57,7 +57,12 @@ def serve(listener: socket.socket) -> None:
             with suppress(OSError):
                 send_status(connection, told=repr(error))
         raise
-    reap_scratch(MEMORY)  # a child's own children may have held a folder's lock a little longer
+    _reap_folders()  # a child's own children may have held a folder's lock a little longer
+
+
+def _reap_folders() -> None:
+    reap_scratch(MEMORY)
+    reap_temporary(Path(os.environ.get("TMPDIR") or "/tmp"))  # `gettempdir` would cache its result for all children
 
 
 def _serve(listener: socket.socket, connections: dict[int, socket.socket]) -> None:
@@ -77,7 +82,7 @@ def _serve(listener: socket.socket, connections: dict[int, socket.socket]) -> No
                 for child in _reap_children(children):
                     if child.requester.fileno() in connections:
                         _close(poll, connections, child.requester.fileno())
-                reap_scratch(MEMORY)
+                _reap_folders()
             elif number in connections and event & HANG_UP:
                 for child in children.values():
                     if child.requester is connections[number] and not child.outlives:

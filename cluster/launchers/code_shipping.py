@@ -12,7 +12,7 @@ from typing import Any
 
 import ray
 
-from ripieno.cluster.scratch_folders import make_code_folder
+from ripieno.cluster.scratch_folders import make_scratch_folder
 from ripieno.cluster.zip_archives import extract_files
 from ripieno.code_importer import COPY_SUFFIX, is_copy
 
@@ -50,7 +50,7 @@ def unpack_code(path: Sequence[str], code: Mapping[str, Any]) -> Iterator[Sequen
     if not missing:
         yield path
         return
-    with make_code_folder() as parent:
+    with make_scratch_folder() as parent:
         copies = {
             folder: str(parent / f"{number}{COPY_SUFFIX if is_copy(folder) else ''}")
             for number, folder in enumerate(missing)

@@ -6,7 +6,7 @@ import time
 
 import structlog
 
-from ripieno.cluster.scratch_folders import make_code_folder
+from ripieno.cluster.scratch_folders import make_scratch_folder
 from ripieno.code_importer import SourceFiles
 from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.storage.code_copies import (
@@ -54,7 +54,7 @@ class CommandCodeWatch:
         copy = copy_folders(folder.path for folder in folders)
         if copy.archives.keys() == {folder.sha256 for folder in folders}:
             return
-        with make_code_folder() as scratch:
+        with make_scratch_folder() as scratch:
             present = SourceFiles(write_scratch_copy(copy, scratch))
         if list_changed_files(SourceFiles(previous), present):
             report_changes(previous, store_version(copy, self._files), self._folder)

@@ -12,7 +12,7 @@ from pathlib import Path
 import structlog
 from msgspec.structs import replace
 
-from ripieno.cluster.scratch_folders import make_code_folder
+from ripieno.cluster.scratch_folders import make_scratch_folder
 from ripieno.code_importer import SourceFiles, follow_import_path, get_active_copy, get_active_files
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.storage.code_copies import (
@@ -165,7 +165,7 @@ def get_code_commit() -> str:
 
 @contextmanager
 def _use_scratch_copy(copy: CodeCopy, paths: Sequence[str] = ()) -> Iterator[None]:
-    with make_code_folder() as folder, use_copy(write_scratch_copy(copy, folder), paths):
+    with make_scratch_folder() as folder, use_copy(write_scratch_copy(copy, folder), paths):
         del copy  # the importer has read its own
         yield
 

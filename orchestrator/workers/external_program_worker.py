@@ -11,12 +11,13 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from queue import SimpleQueue
-from tempfile import NamedTemporaryFile, TemporaryDirectory, gettempdir
+from tempfile import gettempdir
 from threading import Event, Lock, Thread
 from typing import Any
 
 import msgspec
 
+from ripieno.cluster.scratch_folders import make_scratch_folder
 from ripieno.cluster.subprocess_supervision import SupervisedCommand
 from ripieno.cluster.worker_connections import WorkerSession
 from ripieno.cluster.worker_connections.in_flight_request_tracking import ReceivedWork
@@ -149,17 +150,16 @@ class _Node:
                 return Failure(Cause.CANCELLED, "the command ended on another node")
             return None
 
-        with (
-            NamedTemporaryFile(prefix="ripieno-engine-", buffering=0) as file,  # scripts log their environment
-            TemporaryDirectory(prefix="ripieno-saved-", ignore_cleanup_errors=True) as folder,
-        ):
-            self._saved_file = Path(folder, "saved")
+        with make_scratch_folder() as folder:
+            self._saved_file = folder / "saved"
             if self._settings.autosave is not None:
-                self._autosave = NodeChannel(msgspec.structs.replace(self._settings.autosave, channel=folder))
+                self._autosave = NodeChannel(msgspec.structs.replace(self._settings.autosave, channel=str(folder)))
             labels = {NODE: self._settings.name, "start": str(start["start"])}
-            file.write(msgspec.json.encode((self._settings.endpoint, labels)))
+            file = folder / "engine"  # not a variable, because scripts log their environment
+            file.touch(0o600)
+            file.write_bytes(msgspec.json.encode((self._settings.endpoint, labels)))
             hooks = json.dumps({"stacks": {"folder": gettempdir()}})
-            variables = {ENGINE_FILE: file.name, SAVED_FILE: str(self._saved_file), HOOKS: hooks}
+            variables = {ENGINE_FILE: str(file), SAVED_FILE: str(self._saved_file), HOOKS: hooks}
             return NodeProcesses(
                 msgspec.structs.replace(self._settings, variables={**self._settings.variables, **variables}),
                 start,

@@ -82,6 +82,21 @@ def test_a_killed_worker_restarts_the_command_without_using_a_retry(tmp_path):
 
 
 @pytest.mark.soak
+def test_a_killed_worker_leaves_no_temporary_file(tmp_path):
+    script = "[ -e pid ] && exit; echo $$ >new; mv new pid; exec sleep 600"
+    with run(tmp_path, "", "sh", "-c", script) as process:
+        wait_until((tmp_path / "pid").exists)
+        command = psutil.Process(int((tmp_path / "pid").read_text()))
+        wait_until(lambda: command.name() == "sleep" and command.environ())
+        variables = command.environ()
+        paths = [Path(variables["RIPIENO_ENGINE_FILE"]), Path(variables["RIPIENO_SAVED_FILE"]).parent]
+        assert all(path.exists() for path in paths)
+        next(parent for parent in command.parents() if parent.name().startswith("worker-")).kill()
+        assert process.wait(200) == 0, process.read_output()
+    assert not any(path.exists() for path in paths)
+
+
+@pytest.mark.soak
 def test_a_missing_program_exits_with_127_and_is_not_retried(tmp_path):
     with run(tmp_path, "--retries 3", "no-such-program") as process:
         assert process.wait(200) == 127
