@@ -68,6 +68,7 @@ def edit_and_submit_urgent_run(team):
     team.report.figures["Urgent run: submission to first instruction"] = f"{records[0].first_s - submitted_s:.0f} s"
     has_restarted = wait_for(lambda: load_records(team.folder, victim.run)[-1].born_s > submitted_s, PATIENCE_S)
     team.report.expect(has_restarted, f"{victim.run} did not give way to the urgent run and go on")
+    assert wait_for(lambda: "urgent" in team.finished, PATIENCE_S), "the urgent run did not end"
 
 
 def leak_memory(team):
