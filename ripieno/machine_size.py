@@ -81,8 +81,8 @@ def _list_memory_limits() -> tuple[MemoryLimit, ...]:
         for limit_file, usage_file, prefix in MEMORY_FILES:
             text = _read(group / limit_file)
             if text.isdecimal() and 0 < int(text) <= host.total:
-                used_bytes = min(_read_used_bytes(group, usage_file, prefix), int(text))
                 is_nested = group not in (CGROUPS, CGROUPS / "memory")
+                used_bytes = min(_read_used_bytes(group, usage_file, prefix, is_nested=is_nested), int(text))
                 with suppress(OSError):
                     folder = group.stat()
                     limits.append(MemoryLimit(int(text), used_bytes, (folder.st_dev, folder.st_ino), is_nested))
@@ -91,11 +91,13 @@ def _list_memory_limits() -> tuple[MemoryLimit, ...]:
     return tuple(sorted(limits, key=lambda limit: (limit.total_bytes, -limit.used_bytes)))
 
 
-def _read_used_bytes(group: Path, usage_file: str, prefix: str) -> int:
+def _read_used_bytes(group: Path, usage_file: str, prefix: str, *, is_nested: bool) -> int:
     """Return a group's usage without the page cache, or 0 if that is unknown."""
     try:
         counters = dict(line.split() for line in _read(group / "memory.stat").splitlines())
         cache_bytes = int(counters[f"{prefix}active_file"]) + int(counters[f"{prefix}inactive_file"])
+        if is_nested:  # Ray counts the cache of inodes, but the kernel frees it before it kills
+            cache_bytes += int(counters.get("slab_reclaimable", 0))
         return max(0, int(_read(group / usage_file)) - cache_bytes)
     except (KeyError, ValueError):
         return 0

@@ -27,7 +27,8 @@ class MemoryKillReports:
     def poll(self, launches: Collection[Launch]) -> list[Launch]:
         """Return the launches that have been reported since the last call. Never blocks."""
         actors = {actor for launch in launches for actor in launch.actors}
-        self._calls = {actor: call for actor, call in self._calls.items() if actor in actors}
+        # An idle shared actor keeps its call, which would otherwise take the next report unread.
+        self._calls = {actor: call for actor, call in self._calls.items() if actor in actors or call is not None}
         self._calls |= {actor: actor.await_memory_kill.remote() for actor in actors - self._calls.keys()}
         waiting = {call: actor for actor, call in self._calls.items() if call is not None}
         reported = []

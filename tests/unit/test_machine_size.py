@@ -84,6 +84,13 @@ def test_the_lowest_limits_of_nested_groups_apply(root: Path) -> None:
     assert (machine.cpus, machine.memory_bytes, machine.used_bytes, machine.free_bytes) == (3, 2000, 700, 100)
 
 
+def test_cached_inodes_do_not_fill_a_jobs_limit(root: Path) -> None:
+    write(root, {"own": "0::/job"})
+    stat = "inactive_file 0\nactive_file 0\nslab_reclaimable 900"
+    write(root / "job", {"memory.max": 1000, "memory.current": 1000, "memory.stat": stat})
+    assert measure_machine().used_bytes == 100
+
+
 def test_a_slurm_job_under_cgroup_v1(root: Path) -> None:
     write(root, {"own": "4:memory:/slurm/job_7/step_0\n3:cpu,cpuacct:/slurm/job_7/step_0\n2:pids:/other"})
     write(root / "cpu/slurm/job_7", {"cpu.cfs_quota_us": 600000, "cpu.cfs_period_us": 100000})
