@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from importlib.metadata import entry_points
 from pathlib import Path
 from threading import Thread
-from typing import Any, NamedTuple
-
-import psutil
+from typing import Any, NamedTuple, TypeAlias
 
 from ripieno.cluster.check_processes import CheckResult, run_check
 from ripieno.cluster.child_process_entry_points import make_python_command
@@ -46,6 +44,10 @@ AMD_DRIVER = Path("/dev/kfd")
 HOST_PID_NAMESPACE = "pid:[4026531836]"  # a constant of Linux
 
 
+ListOwn: TypeAlias = Callable[[], Iterable[int]]
+"""Returns the IDs of the processes that are not foreign."""
+
+
 class ProbeResult(NamedTuple):
     """The result of the probe's program, and the IDs of the occupied GPUs."""
 
@@ -53,9 +55,9 @@ class ProbeResult(NamedTuple):
     occupied: Sequence[str] = ()
 
 
-def probe_gpus(gpus: Sequence[str], environment: Mapping[str, str]) -> ProbeResult:
+def probe_gpus(gpus: Sequence[str], environment: Mapping[str, str], list_own: ListOwn = tuple) -> ProbeResult:
     """Probe the driver, and these GPUs, which no other run may hold. GPUs that are only declared to Ray pass."""
-    occupied = find_occupied_gpus(gpus)
+    occupied = find_occupied_gpus(gpus, list_own)
     if not has_gpu_devices():
         return ProbeResult(occupied=occupied)
     free = [gpu for gpu in gpus if gpu not in occupied and is_installed(gpu)]
@@ -80,15 +82,15 @@ def is_installed(gpu: str) -> bool:
     return not (count and gpu.isdecimal() and int(gpu) >= count)
 
 
-def find_occupied_gpus(gpus: Sequence[str]) -> list[str]:
-    """Return those of the GPUs whose memory is filled by other processes than this one's descendants."""
+def find_occupied_gpus(gpus: Sequence[str], list_own: ListOwn = tuple) -> list[str]:
+    """Return those of the GPUs whose memory foreign processes fill."""
     deadline_s = time.monotonic() + RELEASE_S
-    while (gpus := _query_occupied(gpus)) and time.monotonic() < deadline_s:
+    while (gpus := _query_occupied(gpus, list_own)) and time.monotonic() < deadline_s:
         time.sleep(0.1)
     return [*gpus]
 
 
-def _query_occupied(gpus: Sequence[str]) -> list[str]:
+def _query_occupied(gpus: Sequence[str], list_own: ListOwn) -> list[str]:
     """Ask NVML on a thread, because it can hang on a broken GPU. A GPU without an answer is not occupied."""
     occupied: list[str] = []
 
@@ -96,7 +98,7 @@ def _query_occupied(gpus: Sequence[str]) -> list[str]:
         if gpus and (nvml := load_nvml()) is not None:
             for gpu in gpus:
                 with suppress(nvml.NVMLError):
-                    if _is_occupied(nvml, gpu):
+                    if _is_occupied(nvml, gpu, list_own):
                         occupied.append(gpu)
 
     thread = Thread(target=query, name="GPU memory", daemon=True)
@@ -105,13 +107,13 @@ def _query_occupied(gpus: Sequence[str]) -> list[str]:
     return occupied.copy()
 
 
-def _is_occupied(nvml: Any, gpu: str) -> bool:
+def _is_occupied(nvml: Any, gpu: str, list_own: ListOwn) -> bool:
     handle = find_gpu_handle(nvml, gpu)
     memory = nvml.nvmlDeviceGetMemoryInfo(handle)
     excess_bytes: float = memory.used - OCCUPIED_SHARE * memory.total
     if excess_bytes < 0 or (gpu.isdecimal() and not _has_cudas_order(nvml)):
         return False
-    own = {process.pid for process in psutil.Process().children(recursive=True) if _has_opened_gpu(process.pid)}
+    own = set(filter(_has_opened_gpu, list_own()))
     if not own:
         return True
     sizes = [each.usedGpuMemory for each in nvml.nvmlDeviceGetComputeRunningProcesses(handle) if each.pid in own]

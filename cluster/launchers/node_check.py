@@ -24,6 +24,7 @@ from ripieno.cluster.child_process_entry_points import make_python_command, make
 from ripieno.cluster.gpu_probe import PROBE_S, find_occupied_gpus, has_gpu_devices, probe_gpus
 from ripieno.cluster.gpu_visibility import NO_GPUS, read_visible_gpus
 from ripieno.cluster.launchers.node_labels import NODE_ID
+from ripieno.cluster.node_memory.member_processes import list_all_tagged
 
 NODE_VARIABLE = "RIPIENO_NODE"
 MODULE = "ripieno.cluster.launchers.node_check"
@@ -104,7 +105,7 @@ class NodeCheck(NamedTuple):
 
     def _inspect_here(self, request: CheckRequest) -> tuple[NodeReport, bool]:
         """Do what reserves no GPU. Return its report, and whether the node has GPUs to probe."""
-        report = NodeReport(occupied=find_occupied_gpus(request.occupied))
+        report = NodeReport(occupied=find_occupied_gpus(request.occupied, list_all_tagged))
         if request.is_memory_only:
             return report, False
         if self.command:

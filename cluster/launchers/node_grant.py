@@ -41,6 +41,7 @@ class Grant(msgspec.Struct, frozen=True):
         nodes: Ray's node ID for each of those places.
         aggregator_node: The same for the aggregator.
         check_s: Time limit of the operator's node check, or 0 if there is none.
+        ignores_probe: The GPU probe fails on every node of the pool.
     """
 
     serial: int
@@ -48,6 +49,7 @@ class Grant(msgspec.Struct, frozen=True):
     nodes: Sequence[str]
     aggregator_node: str = ""
     check_s: float = 0.0
+    ignores_probe: bool = False
 
     def count_per_bundle(self, needs: ResourceRequest) -> int:
         """Return the number of such workers that a bundle holds. The stages of a chain differ in that."""

@@ -149,8 +149,8 @@ class Host:
         reserved = read_visible_gpus() or []
         gpus = [gpu for index, gpu in enumerate(reserved) if is_exclusive and (index in share or not share)]
         if memory_only or not any(map(is_installed, reserved)):
-            return ProbeResult(occupied=find_occupied_gpus(gpus))
-        return probe_gpus(gpus, self._node_environment)
+            return ProbeResult(occupied=find_occupied_gpus(gpus, self._memory.list_processes))
+        return probe_gpus(gpus, self._node_environment, self._memory.list_processes)
 
     def start_peer_host(
         self, fork_server: ForkServer, member: Member, path: Sequence[str], code: Mapping[str, Any]

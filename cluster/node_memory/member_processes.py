@@ -10,11 +10,16 @@ from pathlib import Path
 
 import psutil
 
-from ripieno.cluster.node_memory.process_tags import SUPERVISOR_BIT, read_tag
+from ripieno.cluster.node_memory.process_tags import SUPERVISOR_BIT, is_tag, read_tag
 
 
 def list_tagged(tag: int) -> set[int]:
     return {pid for pid in psutil.pids() if read_tag(pid) & ~SUPERVISOR_BIT == tag}
+
+
+def list_all_tagged() -> set[int]:
+    """Return the processes of all runs on this machine."""
+    return {pid for pid in psutil.pids() if is_tag(read_tag(pid))}
 
 
 def list_processes(tag: int, main: int) -> set[int]:

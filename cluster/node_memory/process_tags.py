@@ -26,8 +26,15 @@ SUPERVISOR_BIT = 1
 """Set in the tag of the outer process of a `subprocess_reaper`."""
 
 
+RANDOM_BITS = 60
+
+
 def make_tag() -> int:
-    return 1 << 60 | secrets.randbits(59) << 1
+    return 1 << RANDOM_BITS | secrets.randbits(RANDOM_BITS - 1) << 1
+
+
+def is_tag(value: int) -> bool:
+    return value >> RANDOM_BITS == 1
 
 
 def adopt_tag() -> None:

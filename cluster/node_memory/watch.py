@@ -106,6 +106,11 @@ class MemoryWatch:
             with self._lock:
                 self._members.pop(member.tag, None)
 
+    def list_processes(self) -> set[int]:
+        """Return the processes of all watched members. Thread-safe."""
+        members = self._members.copy().values()
+        return {pid for member in members for pid in processes.list_processes(member.tag, member.pid)}
+
     def _watch(self) -> None:
         if (threshold := self._read_threshold()) is None:
             return

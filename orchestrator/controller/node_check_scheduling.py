@@ -9,9 +9,9 @@ from typing import NamedTuple, TypeAlias
 
 import structlog
 
-from ripieno.cluster.launchers.node_check import CheckRequest, NodeReport
+from ripieno.cluster.launchers.node_check import CheckRequest, CheckResult, NodeReport
 from ripieno.orchestrator.controller.node_table import NodeRecord
-from ripieno.orchestrator.scheduling.node_health import COMMAND_CHECK, GPU_PROBE
+from ripieno.orchestrator.scheduling.node_health import COMMAND_CHECK, GPU_PROBE, Health
 
 PAUSE_S = 10.0
 """The least time between the end of a check and the next check of a node that is in service."""
@@ -53,6 +53,7 @@ class NodeChecks:
         self._running: dict[str, _Check] = {}
         self._started_s: dict[str, float] = {}  # by node: the start of its last finished check
         self._ended_s: dict[str, float] = {}
+        self._driver_faults = set[str]()
         self._asked_s: dict[str, float] = {}  # by the key of an engine's question
 
     def discard(self, name: str) -> None:
@@ -62,10 +63,9 @@ class NodeChecks:
 
     def collect(self, present: Mapping[str, NodeRecord], now_s: float) -> None:
         ended = [name for name, check in self._running.items() if check.report.done()]
-        open_batches = {check.started_s for check in self._running.values() if not check.report.done()}
+        joining = [name for name in self._running.keys() - ended if present[name].health.is_new]
         for name in ended:
-            is_early = present[name].health.is_new and self._running[name].started_s in open_batches
-            if is_early and now_s < self._ended_s.setdefault(name, now_s) + GATHER_S:
+            if present[name].health.is_new and self._awaits_peers(name, joining, now_s):
                 continue
             check = self._running.pop(name)
             report = check.report.result()
@@ -76,9 +76,30 @@ class NodeChecks:
             if check.request.is_memory_only:
                 continue
             self._started_s[name] = check.started_s
-            health.record_check(now_s, {COMMAND_CHECK: report.command, GPU_PROBE: report.probe}, check.started_s)
+            results = {COMMAND_CHECK: report.command, GPU_PROBE: self._judge_probe(check.request, report.probe, health)}
+            health.record_check(now_s, results, check.started_s)
             if (result := health.check_failure or health.check_problem) or self._has_command:
                 _log.info("node_checked", node=name, result=result or "passed")
+
+    def _awaits_peers(self, name: str, joining: Sequence[str], now_s: float) -> bool:
+        """Return whether a new node's result waits. A failure does until the others show whether it is theirs too."""
+        check = self._running[name]
+        report = check.report.result()
+        ended_s = self._ended_s.setdefault(name, now_s)
+        has_peers = any(self._running[other].started_s <= ended_s for other in joining)
+        return has_peers and (bool(report.command.failure or report.probe.failure) or now_s < ended_s + GATHER_S)
+
+    def _judge_probe(self, request: CheckRequest, result: CheckResult, health: Health) -> CheckResult:
+        """Return a probe's result. One that only starts the driver clears only a failure that such a probe found."""
+        if result.problem:
+            return result
+        had_driver_fault = request.name in self._driver_faults
+        self._driver_faults.discard(request.name)
+        if request.free_gpus:
+            return result
+        if result.failure:
+            self._driver_faults.add(request.name)
+        return result if result.failure or had_driver_fault else CheckResult(health.failures.get(GPU_PROBE, ""))
 
     def start_due(self, present: Mapping[str, NodeRecord], now_s: float) -> None:
         requests = []
@@ -121,9 +142,12 @@ class NodeChecks:
         return answers
 
     def _make_request(self, name: str, record: NodeRecord) -> CheckRequest:
-        """Give the probe the free GPUs of a node on which no run is placed meanwhile."""
+        """Give the probe the free GPUs of a node that is out of service, or is idle and has failed it."""
         seen = record.seen
         held = seen.taken.gpu + sum(reserved.gpu for reserved in seen.held.values())
-        is_shared = record.health.is_in_service or (self._is_local and held > 0)
-        free = 0 if is_shared else max(0, int(seen.total.gpu - held))
+        if record.health.is_in_service:
+            computes = not held and GPU_PROBE in record.health.failures
+        else:
+            computes = not (held and self._is_local)
+        free = max(0, int(seen.total.gpu - held)) if computes else 0
         return CheckRequest(name, seen.id, seen.total.gpu > 0, free, record.health.occupied)

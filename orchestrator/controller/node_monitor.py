@@ -74,6 +74,7 @@ class NodeMonitor:
         self._records: dict[str, NodeRecord] = {}
         self._stored: dict[str, tuple[bytes, NodeStatus]] | None = None  # None until the table has been read
         self._names: dict[str, str] = {}  # by Ray ID
+        self._unprobed = set[str]()  # pools; see `ignores_probe`
         self._joining = set[str]()
         self.check_s = settings.check_s
         self._checks = NodeChecks(settings.start_checks, has_command=self.check_s > 0, is_local=self.is_local)
@@ -113,6 +114,10 @@ class NodeMonitor:
         """Return the name of the node with this ID, or ""."""
         return next(iter(self.present)) if self.is_local else self._names.get(ray_id, "")
 
+    def ignores_probe(self, name: str) -> bool:
+        """Return whether the GPU probe fails on every node of this node's pool."""
+        return bool(self._unprobed) and name in self.present and _name_pool(self.present[name]) in self._unprobed
+
     def record_progress(self, progress: pb.Progress, now_s: float) -> None:
         """Take in the attempts and the speeds in a heartbeat."""
         for attempt in progress.attempts:
@@ -128,7 +133,7 @@ class NodeMonitor:
         health = self._records[name].health
         outcome = attempt.outcome
         if outcome == "probe":
-            outcome = "error" if GPU_PROBE in node_health.list_broken_checks(self._list_pool(name)) else "hardware"
+            outcome = "error" if self.ignores_probe(name) else "hardware"
         if outcome == "success" and attempt.work == START:
             node_health.record_start(health, run)
         elif outcome == "occupied":
@@ -178,7 +183,9 @@ class NodeMonitor:
                 self._records[name].health.follow_order(order, now_s)
                 self._checks.discard(name)
         self._checks.collect(self.present, now_s)
-        for pool in self._group_by_pool().values():
+        pools = self._group_by_pool()
+        self._unprobed = {name for name, pool in pools.items() if GPU_PROBE in node_health.list_broken_checks(pool)}
+        for pool in pools.values():
             node_health.update_cordons(pool, now_s, self._settings.max_cordoned)
         self._checks.start_due(self.present, now_s)
         for name, record in list(self._records.items()):

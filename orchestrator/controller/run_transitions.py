@@ -347,7 +347,8 @@ class RunTransitions:
         bundles = [ray_id for ray_id, is_aggregator in ids if not is_aggregator]
         aggregators = [ray_id for ray_id, is_aggregator in ids if is_aggregator or not shape.aggregator_cpu]
         bundle = ResourceRequest(shape.cpu / UNITS, shape.gpu / UNITS, {}, shape.memory / UNITS)
-        return Grant(placement.serial, bundle, bundles, next(iter(aggregators), ""), self._nodes.check_s)
+        ignores_probe = any(map(self._nodes.ignores_probe, placement.nodes))
+        return Grant(placement.serial, bundle, bundles, next(iter(aggregators), ""), self._nodes.check_s, ignores_probe)
 
     def report_hang(self, entry: Entry, alert: str, now_s: float) -> Entry:
         """Show and send the notice that a run's command seems to hang. An empty notice ends that."""

@@ -290,9 +290,10 @@ def _find_faults(nodes: Mapping[str, Health], run: str, work: str) -> list[tuple
 
 def list_broken_checks(pool: Sequence[Health]) -> list[str]:
     """Return the checks that fail on all checked nodes of a pool, and thus say nothing about any of them."""
-    if len(pool) < 2:
+    checked = [node for node in pool if not node.is_new]
+    if len(pool) < 2 or not checked:
         return []
-    return [part for part in (COMMAND_CHECK, GPU_PROBE) if all(part in node.failures or node.is_new for node in pool)]
+    return [part for part in (COMMAND_CHECK, GPU_PROBE) if all(part in node.failures for node in checked)]
 
 
 def update_cordons(pool: Sequence[Health], now_s: float, max_cordoned: float = MAX_CORDONED) -> None:

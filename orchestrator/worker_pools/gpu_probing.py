@@ -111,12 +111,13 @@ class GpuProbing:
     def probe(self, location: Location) -> Finding | None:
         """Probe a worker's GPUs, and have a controller run its operator's check. Blocks; any thread may call it."""
         assert self._launcher is not None
-        result = self._launcher.probe(location.worker, location.share)
+        channel = get_grant_channel()
+        is_ignored = channel is not None and channel.grant.ignores_probe
+        result = self._launcher.probe(location.worker, location.share, memory_only=is_ignored)
         if result.check.problem:
             _log.warning("probe_inconclusive", place=str(location), reason=result.check.problem)
         if finding := _interpret(result):
             return finding
-        channel = get_grant_channel()
         failure = channel.ask_for_check(location.node_id) if channel is not None else ""
         return Finding("error", failure) if failure else None
 

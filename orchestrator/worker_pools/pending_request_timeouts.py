@@ -38,6 +38,7 @@ class OutstandingAssignments:
         self._queues: defaultdict[str, dict[Key, None]] = defaultdict(dict)  # by worker; the first item is running
         self._due: list[tuple[float, Key]] = []  # heap of deadlines; finished items are removed lazily
         self._unmeasured: set[Key] = set()  # started before any duration of their kind was known
+        self._answered: set[Key] = set()
         self._longest_s: dict[str, float] = {}  # by kind of work
 
     def add(self, assignment: Assignment) -> None:
@@ -56,6 +57,7 @@ class OutstandingAssignments:
         del self.since_s[key]
         self.cancelled.discard(key)
         self._unmeasured.discard(key)
+        self._answered.discard(key)
         if assignment.work.counts in CONTROL:
             return
         queue = self._queues[assignment.worker]
@@ -65,6 +67,10 @@ class OutstandingAssignments:
             del self._queues[assignment.worker]
         elif was_running:
             self._start_timeout(next(iter(queue)))
+
+    def cancel_timeout(self, key: Key) -> None:
+        """Note that an assignment's result has arrived, although it is not handled yet."""
+        self._answered.add(key)
 
     def record_duration(self, kind: str, duration_s: float) -> None:
         self._longest_s[kind] = max(self._longest_s.get(kind, 0.0) * (DECAY if kind == "gradient" else 1), duration_s)
@@ -86,7 +92,7 @@ class OutstandingAssignments:
             _, key = heappop(self._due)
             if key in self._unmeasured and not self._is_long(key, now_s):
                 heappush(self._due, (now_s + MIN_TIMEOUT_S, key))
-            elif key in self.by_key:
+            elif key in self.by_key and key not in self._answered:
                 overdue.append(self.by_key[key])
         return overdue
 

@@ -408,10 +408,14 @@ class RemotePool:
         if not isinstance(notification, PeerResult):
             return self._probing.pass_on(notification)
         result = notification.result
-        if (item := self._outstanding.by_key.get((result.work_id, result.attempt))) is None:
+        key = result.work_id, result.attempt
+        if (item := self._outstanding.by_key.get(key)) is None:
             return []  # already timed out or failed
         share = self._device_errors.track_share(item.work) if self._gpus.has_gpus(item.worker) else ()
-        return self._probing.pass_on(notification, share)
+        released = self._probing.pass_on(notification, share)
+        if not released:
+            self._outstanding.cancel_timeout(key)
+        return released
 
     def _convert_released(self, released: Sequence[Released]) -> list[Event]:
         events = []

@@ -52,7 +52,7 @@ def test_a_project_uses_all_gpus_and_gives_flowers_weights_although_its_processe
     with start_team(shutil.copytree(PROJECT, tmp_path / "project"), []) as team:
         for name in ("n0", "n1"):
             team.add_node(name, gpus=2, cpus=3)
-        eventually(lambda: len(team.list_states()) == 2)
+        eventually(lambda: team.list_states() == {"n0": "ready", "n1": "ready"})
         for number in (1, 2, 3):
             Path(f"hold-{number}").touch()
         # With an environment, the run has its own fork server, which loads the stand-in.

@@ -38,6 +38,23 @@ def score(config):
 """
 """It hides a GPU's error behind another, and has one of its own at 9."""
 
+FILLING_OBJECTIVE = """
+import json, mmap, os
+from pathlib import Path
+
+if gpu := os.environ.get("CUDA_VISIBLE_DEVICES"):  # the importing process outlives its trials
+    folder = Path(os.environ["BREAKABLE_GPUS"])
+    (folder / "libdxcore.so").write_text("mapped like a CUDA context")
+    context = mmap.mmap(os.open(folder / "libdxcore.so", os.O_RDWR), 0)
+    (folder / f"memory-{gpu}").write_text(json.dumps({os.getpid(): 95}))
+
+
+def score(config):
+    with open(folder.parent / "filling.tries", "a") as tries:
+        print(gpu, file=tries)
+    return {"loss": 1 / config["x"]}
+"""
+
 SEARCHING_SCRIPT = """
 import os
 
@@ -175,3 +192,18 @@ def test_a_submitted_scripts_search_waits_for_the_operators_check_too(tmp_path):
         team.submit("checked-script", f"{sys.executable} searching.py", gpu=0)
         team.finish("checked-script")
         assert Counter(read_tries("trials")) == {"n0": 1, "n1": 4}
+
+
+@soak
+def test_a_gpu_that_a_run_fills_itself_is_not_occupied(tmp_path):
+    (folder := tmp_path / "node").mkdir()
+    nvml_stand_in.install(folder)
+    path = os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))
+    with start_team(tmp_path, []) as team:
+        team.add_node("n0", 2, 4, BREAKABLE_GPUS=str(folder), PYTHONPATH=path)
+        eventually(lambda: team.list_states() == {"n0": "ready"})
+        Path("filling.py").write_text(FILLING_OBJECTIVE)
+        search = {"objective": "filling:score", "metric": "loss", "method": "grid", "workers": 1}
+        team.submit("filling", search={**search, "space": {"x": {"choice": [0, 1]}}})
+        team.finish("filling")
+        assert read_tries("filling") == ["0", "0"]

@@ -47,13 +47,13 @@ VERBS = {
 
 
 def add_stalling_node(team):
-    """Add a node on which Ray's workers never finish starting, as with a hung mount."""
+    """Add a node on which Ray's workers stop starting once it is in service, as with a hung mount."""
     (folder := Path("stall").resolve()).mkdir()
-    (folder / "sitecustomize.py").write_text(STALL)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
         team.add_node("bad")
-    eventually(lambda: "bad" in team.list_states())
+    eventually(lambda: team.list_states().get("bad") == "ready")
+    (folder / "sitecustomize.py").write_text(STALL)
 
 
 def list_faults(team):
@@ -78,7 +78,7 @@ def test_a_run_leaves_a_node_that_starts_nothing(tmp_path, verb):
         if verb == "command":  # a Task's dry run has left the node, but training needs a real GPU
             team.finish("run")
             assert read_tries("run") == ["n0"]
-        eventually(lambda: list_faults(team) == {("start", "confirmed")})
+        eventually(lambda: list_faults(team) == {("start", "open")})
         assert team.list_states() == {"n0": "ready", "bad": "cordoned"}
 
 

@@ -1,7 +1,6 @@
 """The GPU probe, on stand-ins for the GPU and for NVML."""
 
 import os
-import subprocess
 from threading import Event
 
 import pytest
@@ -65,11 +64,10 @@ def test_a_probe_that_hangs_finds_no_fault(tmp_path, monkeypatch):
     ],
 )
 def test_only_foreign_processes_occupy_a_gpu(tmp_path, monkeypatch, foreign, own, is_in_container, is_occupied):
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as worker:
-        monkeypatch.setattr(gpu_probe, "_has_opened_gpu", lambda pid: own is not None and pid == worker.pid)
-        monkeypatch.setattr(gpu_probe, "_sees_host_pids", lambda: not is_in_container)
-        fill_memory(tmp_path, 1, {1: foreign, 2 if is_in_container else worker.pid: own or 0})
-        assert find_occupied_gpus(["0", "1"]) == ["1"] * is_occupied
+    monkeypatch.setattr(gpu_probe, "_has_opened_gpu", lambda pid: own is not None)
+    monkeypatch.setattr(gpu_probe, "_sees_host_pids", lambda: not is_in_container)
+    fill_memory(tmp_path, 1, {1: foreign, 2 if is_in_container else 7: own or 0})
+    assert find_occupied_gpus(["0", "1"], lambda: [7]) == ["1"] * is_occupied
 
 
 def test_mixed_models_whose_indexes_may_differ_are_not_judged(tmp_path, monkeypatch):

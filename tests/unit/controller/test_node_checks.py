@@ -24,7 +24,10 @@ def test_a_node_that_joins_gets_no_work_until_its_check_passes(controlled, repor
     cluster = NodeCluster(controlled.queue, 1, 2, checks=(checks := Checks(manual=True)))
     start(cluster, "run")
     assert not cluster.places
-    checks.report(cluster, a=report, b=PASSED)
+    checks.report(cluster, a=report)
+    cluster.settle(10 * GATHER_S)
+    assert not cluster.places
+    checks.report(cluster, b=PASSED)
     assert (list_states(cluster), cluster.places) == ({"a": "cordoned"}, {"run": "b"})
     assert [body["node"] for _, body in read_notifications(controlled.queue)] == ["a"]
     cluster.settle(RECHECK_S)
@@ -41,12 +44,24 @@ def test_a_probe_that_fails_on_every_node_cordons_none_and_leaves_the_operators_
         cluster.settle(GATHER_S)
         assert "cordoned" not in list_states(cluster).values()
     start(cluster, "run")
+    assert cluster.engines.grants["run"].ignores_probe
     fail(cluster, "run", "probe")
     assert not list_states(cluster)
     assert "error 802" in load_nodes(queue)["a"].status.reason
     cluster.settle(RECHECK_S)
     checks.report(cluster, a=NO_CUDA, b=NO_CUDA._replace(command=HOT.command), c=NO_CUDA)
     assert list_states(cluster) == {"b": "cordoned"}
+
+
+def test_a_gpu_that_cannot_compute_is_not_cleared_by_its_driver(queue):
+    cluster = NodeCluster(queue, 2, checks=(checks := Checks(manual=True)))
+    cluster.settle()
+    checks.report(cluster, a=NodeReport(probe=CheckResult("a wrong product")))
+    for taken, states in ((1, {"a": "suspect"}), (0, {})):
+        cluster.nodes[0] = cluster.nodes[0]._replace(taken=ResourceRequest(0, taken))
+        cluster.settle(RECHECK_S)
+        checks.report(cluster, a=PASSED)
+        assert list_states(cluster) == states
 
 
 def test_a_probe_that_hangs_delays_only_its_own_node(queue):

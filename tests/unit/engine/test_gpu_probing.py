@@ -29,7 +29,7 @@ class Workers:
     def get_node_id(self, member):
         return member
 
-    def probe(self, member, share):
+    def probe(self, member, share, memory_only):
         return self._results[member].get()
 
     def answer(self, worker, error="", share=()):
