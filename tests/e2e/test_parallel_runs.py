@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -22,6 +23,7 @@ from ripieno.orchestrator.controller.run_queue import Queue
 from tests.support.ports import free_port
 from tests.support.ray_head import ROOT, ray_head, submit
 from tests.support.remote_worker import wait_until
+from tests.support.standin.processes import make_environment
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -126,6 +128,29 @@ def test_make_run_overlaps_three_runs_and_registers_the_ensemble_that_it_prints(
     programs = shlex.quote(str(Path(sys.executable).parent))
     output = run(["make", "-f", ROOT / "Makefile", "--old-file=.venv/.runs", f"BIN={programs}", "run"])
     check_example(output, project)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("machine", "gpus"), [("One GPU", 1)])
+def test_the_readme_has_the_same_runs_on_gpus(project, monkeypatch, machine, gpus):
+    (command,) = re.findall(rf"^\| {machine}.*`make (.*)`", (ROOT / "README.md").read_text(), re.MULTILINE)
+    example = shutil.copytree(ROOT / "examples/parallel_runs", project / "examples/parallel_runs")
+    for spec in example.glob("*.yaml"):
+        text = spec.read_text().replace("examples.parallel_runs.task", "small")
+        spec.write_text(text.replace("rounds: 4", "rounds: 1").replace("trainings: 2", "trainings: 4"))
+    task = (example / "task.py").read_text().replace("import Dataset", "import Dataset, Subset")
+    (project / "small.py").write_text(
+        task.replace("mnist1d(split)", "Subset(mnist1d(split), range(1024))")
+    )  # for speed
+    programs = shlex.quote(str(Path(sys.executable).parent))
+    with monkeypatch.context() as patch:
+        for name, value in make_environment(gpus).items():
+            patch.setenv(name, value)
+        output = run(["make", "-f", ROOT / "Makefile", "--old-file=.venv/.runs", f"BIN={programs}", *command.split()])
+    assert read_statuses() == ["done"] * 4
+    assert "models:/signals/" in output
+    assert sum(entry.amount(entry.least) for entry in Queue(Path("runs")).list_all() if not entry.after) == gpus
+    assert {entry.kind for entry in Queue(Path("runs")).list_all()} == {"GPU"}
 
 
 @pytest.mark.soak
