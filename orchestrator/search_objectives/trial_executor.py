@@ -6,6 +6,7 @@ import errno
 import io
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import cache
 from math import inf, isfinite
@@ -21,6 +22,7 @@ import msgspec
 
 from ripieno.cluster.device_errors import classify_device_error
 from ripieno.cluster.gpu_visibility import make_gpu_variables, read_visible_gpus
+from ripieno.cluster.scratch_folders import make_scratch_folder
 from ripieno.cluster.text_sanitizing import MAX_MESSAGE_CHARS, MAX_REASON_CHARS, sanitize_text
 from ripieno.cluster.zip_archives import extract_files, zip_files
 from ripieno.orchestrator.core.event_and_action_types import CHECKPOINT, Cause, Failure, Ref, Work
@@ -173,6 +175,8 @@ class ObjectiveExecutor:
         self._idle: list[FunctionProcess] = []
         self._idle_lock = Lock()
         self._commands: set[CommandProcess] = set()  # including those in their grace period
+        self._cleanup = ExitStack()
+        self._scratch: Path | None = None
 
     def execute(self, work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         """Start, continue or stop a trial. Raises WorkFailed, with the metrics so far, if the trial fails."""
@@ -224,6 +228,7 @@ class ObjectiveExecutor:
             self._end(number, stop=True)
         while self._idle:
             self._idle.pop().close()
+        self._cleanup.close()
 
     def _start(self, work: Work) -> _Running:
         params: Mapping[str, Any] = work.params
@@ -267,13 +272,20 @@ class ObjectiveExecutor:
             _explain_slow_start(process.obstacle)
         return process
 
+    def _make_copy_folder(self) -> str:
+        """Return a new folder, which is removed even if this worker is killed. Raises OSError."""
+        with self._idle_lock:
+            if self._scratch is None or not self._scratch.is_dir():
+                self._scratch = self._cleanup.enter_context(make_scratch_folder())
+            return mkdtemp(prefix="checkpoint-", dir=self._scratch)
+
     def _load_checkpoint(self, work: Work) -> str:
         """Return a copy of the checkpoint that a trial continues from, or "". Raises WorkFailed."""
         if "resume" not in work.params:
             return ""
         copy = ""
         try:
-            copy = mkdtemp(prefix="ripieno-checkpoint-")
+            copy = self._make_copy_folder()
             if CHECKPOINT in work.inputs:
                 extract_files(ZipFile(io.BytesIO(self._read(work.inputs[CHECKPOINT]))), Path(copy))
             else:
