@@ -22,7 +22,7 @@ SENTENCES = {
     "resources_awaited": "waiting for {needed}",
     "gpus_unused": "this run uses {used} of the {available} GPUs",
     "ray_internals_changed": "Ripieno does not know the internals of Ray {version}",
-    "node_draining": "the node {node} is draining, so the run saves its state and {member} will move",
+    "node_draining": "{member} must leave the node {node}, so the run saves its state",
     "workers_not_started": "asking the controller for another place",
     "member_moved": "moving {member}",
     "device_retired": "{worker} stops using GPU {gpus} on {host}",
