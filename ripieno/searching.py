@@ -183,7 +183,7 @@ def search(
         return _search_study(objective, study, {**options, "space": space, "ray_address": ray_address})
     from ripieno.orchestrator.location.decision import choose_location
     from ripieno.orchestrator.running.script_calls import describe_call
-    from ripieno.orchestrator.running.script_workers import allow_fewer_workers
+    from ripieno.orchestrator.running.script_cluster import allow_fewer_workers
     from ripieno.orchestrator.search_objectives.python_values import DecodingObjective, PythonValues
     from ripieno.orchestrator.spec import Spec
 

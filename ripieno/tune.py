@@ -26,7 +26,7 @@ from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.running.advisor_attachment import load_advisor, restore_advisor
 from ripieno.orchestrator.running.script_call_identity import identify_by
 from ripieno.orchestrator.running.script_calls import describe_call
-from ripieno.orchestrator.running.script_workers import choose_workers
+from ripieno.orchestrator.running.script_cluster import choose_workers
 from ripieno.orchestrator.running.stored_tune_results import read_analysis
 from ripieno.orchestrator.running.tune_tracking import adopt_logger, find_logger, nest_logged_trials
 from ripieno.orchestrator.search_objectives.advisor_handover import Handover

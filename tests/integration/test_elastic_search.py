@@ -11,7 +11,7 @@ import ripieno
 from ripieno.errors import SpecInvalid
 from ripieno.orchestrator.location.decision import choose_location
 from ripieno.orchestrator.location.entry_points import PYTHON_SEARCH, Call
-from ripieno.orchestrator.running.script_workers import choose_workers
+from ripieno.orchestrator.running.script_cluster import choose_workers
 from ripieno.orchestrator.worker_pools import worker_demand
 from tests.support.controller_deployment import eventually
 from tests.support.ray_cluster import start_ray_cluster

@@ -10,7 +10,7 @@ import pytest
 from ripieno import machine_size
 from ripieno.machine_size import measure_machine
 from ripieno.orchestrator.controller.cluster_capacity import get_local_capacity
-from ripieno.orchestrator.running.script_workers import choose_workers
+from ripieno.orchestrator.running.script_cluster import choose_workers
 
 CORES = 128
 GIB = 1 << 30
