@@ -40,7 +40,6 @@ BUSY = "busy or unavailable"
 CONTEXT_FILES = (b"/dev/nvidia", b"libdxcore.so")
 """Files that a process with a CUDA context has mapped, on Linux and in WSL."""
 
-AMD_DRIVER = Path("/dev/kfd")
 HOST_PID_NAMESPACE = "pid:[4026531836]"  # a constant of Linux
 
 
@@ -73,7 +72,7 @@ def probe_gpus(gpus: Sequence[str], environment: Mapping[str, str], list_own: Li
 
 def has_gpu_devices() -> bool:
     """Return whether this machine has a GPU's device file, or another vendor's plug-in for PyTorch."""
-    return bool(count_installed_gpus() or AMD_DRIVER.exists() or entry_points(group="torch.backends"))
+    return bool(count_installed_gpus() or entry_points(group="torch.backends"))
 
 
 def is_installed(gpu: str) -> bool:

@@ -157,10 +157,6 @@ def validate_resources(spec: Spec) -> Iterator[Violation]:
     if worker.gpu > 1 and worker.gpu % 1:
         why = f"is {worker.gpu:g}, but values above 1 must be integers. Use {int(worker.gpu)} or {int(worker.gpu) + 1}."
         yield reject((*PER_WORKER, "gpu"), why)
-    for name in ("HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"):
-        if worker.gpu and name in spec.environment.variables:
-            why = f"cannot set {name}, because the workers would use other GPUs than they reserve. Remove it."
-            yield reject(("environment", "variables"), why, (*PER_WORKER, "gpu"))
     if worker.gpu_type is not None and not worker.gpu:
         yield reject(
             (*PER_WORKER, "gpu_type"),
