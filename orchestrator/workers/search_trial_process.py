@@ -1,12 +1,14 @@
 """`python -m …objective_process ADDRESS`: the child of a worker in which an objective function runs."""
 
 from ripieno.cluster.connected_command import connect_to_parent
+from ripieno.code_importer import follow_import_path
 from ripieno.orchestrator.search_objectives.objective_function_runner import serve
 from ripieno.orchestrator.search_objectives.trial_forking import finish_fork
 from ripieno.orchestrator.workers.output_capture import attach_to_run
 
 
 def main() -> None:
+    follow_import_path()
     attach_to_run()
     serve(connect_to_parent())
 
