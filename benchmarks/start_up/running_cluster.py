@@ -45,7 +45,9 @@ def start_cluster(cpus: int = CPUS, gpus: int = 0) -> Iterator[Cluster]:
         head = [str(Path(sys.executable).parent / "ray"), "start", "--head", "--block", f"--port={port}"]
         head += [f"--num-cpus={cpus}", "--include-dashboard=false", "--object-store-memory=104857600"]
         head += [f"--num-gpus={gpus}"] if gpus else []
-        _start([*head, f"--temp-dir={folder}/h", "--disable-usage-stats"], environment, stack)
+        # Without this file in its home, the head asks the clouds' metadata addresses where it runs.
+        Path(folder, "ray_bootstrap_config.yaml").write_text("provider: {}\n")
+        _start([*head, f"--temp-dir={folder}/h", "--disable-usage-stats"], {**environment, "HOME": folder}, stack)
         _wait_until_ready(environment["RAY_ADDRESS"])
         state = Path(folder) / "runs"
         command = [sys.executable, "-m", "ripieno", "controller", "--state", str(state)]
