@@ -50,6 +50,7 @@ TUTORIALS = (
 COVERED_BY = {
     "administration.md": "tests/unit/controller/test_team_policy.py",
     "nodes.md": "tests/e2e/test_nodes.py",
+    "memory.md": "tests/e2e/test_memory_shortage.py",
     "autoscaling.md": "tests/e2e/test_autoscaler.py",
     "storage.md": "tests/e2e/test_bucket.py",
     "commands.md": "tests/e2e/test_command_runs.py",

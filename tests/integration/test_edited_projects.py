@@ -4,6 +4,7 @@ import json
 import shlex
 import shutil
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import mlflow
@@ -12,8 +13,13 @@ from structlog.testing import capture_logs
 from torch import nn
 
 import ripieno
+from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.search_objectives.function_process import FunctionProcess
+from ripieno.orchestrator.search_objectives.objective_loading import FunctionSource
 from ripieno.orchestrator.spec import Spec, SpecInvalid
+from ripieno.orchestrator.storage.code_copies import copy_folders, write_scratch_copy
+from ripieno.orchestrator.user_code.kept_code import use_copy
 from tests.support.digits_runs import StopAfter, open_inline_pool
 from tests.support.edited_project import (
     FILES,
@@ -202,3 +208,14 @@ def test_a_task_of_a_notebook_keeps_the_values_of_its_start():
     for activation, outcome in outcomes.items():
         assert isinstance(ripieno.load(outcome.run)[2], activation)
         assert_loads(outcome)
+
+
+def test_an_objective_that_is_not_forked_from_a_server_imports_the_copy(tmp_path, monkeypatch):
+    monkeypatch.delenv(FORK_SERVER_ENV, raising=False)
+    monkeypatch.syspath_prepend(Path.cwd())
+    Path("edited_objective.py").write_text("def score(config):\n    return 1.0\n")
+    (tmp_path / "copy").mkdir()
+    with use_copy(write_scratch_copy(copy_folders([str(Path.cwd())]), tmp_path / "copy")):
+        Path("edited_objective.py").write_text("raise ImportError('the edited file')\n")
+        with closing(FunctionProcess(FunctionSource("edited_objective:score"), {})) as process:
+            assert process.alive
