@@ -92,6 +92,9 @@ FLOWER_SERVER, FLOWER_CLIENT = "flower_server", "flower_client"
 ON_OTHER_GPUS = "on_other_gpus"
 """A parameter of FIND_PORT: the next start is a free retry after a device error, and must not use the same GPUs."""
 
+TRACKING = "tracking"
+"""A parameter of COMMAND that only its worker gets: the variables for MLflow."""
+
 CONFIRMED_FAULT = "confirmed_fault"
 """A metric of a failed COMMAND: a check has found its GPUs at fault, so its retry counts toward no limit."""
 

@@ -114,7 +114,7 @@ def prepare_node(settings: CommandSettings) -> CommandSettings:
             f"this node cannot reach {settings.folder}, so the command runs in a temporary copy, and files that it "
             "writes to relative paths are not kept. Write them to {checkpoint_dir}."
         )
-    checkpoints, tracking = settings.checkpoints.removeprefix("file://"), settings.tracking
+    checkpoints = settings.checkpoints.removeprefix("file://")
     if "://" not in checkpoints:
         try:
             Path(checkpoints).mkdir(exist_ok=True)
@@ -127,11 +127,16 @@ def prepare_node(settings: CommandSettings) -> CommandSettings:
             )
             local.mkdir(mode=0o700, exist_ok=True)
             checkpoints = str(local)
+    return set_tracking(msgspec.structs.replace(settings, checkpoints=checkpoints), settings.tracking)
+
+
+def set_tracking(settings: CommandSettings, tracking: Mapping[str, str]) -> CommandSettings:
+    """Return the settings with these variables for MLflow, or with none if this node cannot reach its database."""
     uri = tracking.get("MLFLOW_TRACKING_URI", "")
     if uri.startswith(SQLITE) and "MLFLOW_RUN_ID" in tracking and not Path(uri.removeprefix(SQLITE)).exists():
         _warn(f"this node cannot reach {uri}, so the command gets no MLflow run. Set tracking.uri to a server.")
         tracking = {}
-    return msgspec.structs.replace(settings, checkpoints=checkpoints, tracking=tracking)
+    return msgspec.structs.replace(settings, tracking=tracking)
 
 
 def expand_arguments(settings: CommandSettings) -> list[str]:

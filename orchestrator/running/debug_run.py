@@ -38,7 +38,7 @@ from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.running import run_lifecycle
 from ripieno.orchestrator.running.checkpoint_writing import FIRST_WORK_ID
 from ripieno.orchestrator.running.existing_run_detection import find_existing_run, has_started
-from ripieno.orchestrator.running.external_program_launch import describe_command_members
+from ripieno.orchestrator.running.external_program_launch import describe_command_members, make_tracking_variables
 from ripieno.orchestrator.running.multi_stage_run import resume_chain, run_chain
 from ripieno.orchestrator.running.start_and_resume import RunWrapper, run_unobserved
 from ripieno.orchestrator.running.stop_signal import Stop
@@ -240,6 +240,8 @@ def make_command_executor(started: Started, spec: Spec, stopped: Callable[[], bo
     """Return an executor for the work items of a command with one node and one rank."""
     (member,) = describe_command_members(started, spec, SessionCredentials(started.run, "", "", ""), stopped)
     settings = msgspec.json.decode(member.argument, type=CommandSettings)
+    files = RunFolder(Path(spec.state).resolve() / started.run)
+    settings = msgspec.structs.replace(settings, tracking=make_tracking_variables(spec, files, stopped))
 
     def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         if work.kind == FIND_PORT:

@@ -45,13 +45,13 @@ _log = structlog.get_logger(__name__)
 def describe_command_members(
     started: Started, spec: Spec, endpoint: SessionCredentials, stopped: Callable[[], bool]
 ) -> Iterable[Member]:
-    """Describe the workers of a command, once its MLflow run exists or `stopped` is set."""
+    """Describe the workers of a command. Those of a search wait until its MLflow run exists or `stopped` is set."""
     command, files = spec.command, RunFolder(Path(spec.state).resolve() / started.run)
     parents = make_parent_variables(files.state, spec.schedule.after)
     if command is None:  # a search, whose command may have been pointed to another MLflow server or experiment
         uri, *others = map(os.environ.get, MLFLOW_VARIABLES)
         logs_elsewhere = uri not in (None, spec.tracking.uri) or any(others)
-        tracking = {} if logs_elsewhere else _make_tracking_variables(spec, files, stopped)
+        tracking = {} if logs_elsewhere else make_tracking_variables(spec, files, stopped)
         members = describe_members(started, spec, endpoint, tracking)
         return [replace(member, environment={**member.environment, **parents}) for member in members]
     checkpoints = locate_checkpoints(spec.storage, files)
@@ -72,7 +72,7 @@ def describe_command_members(
         seed=spec.seed,
         folder=started.folder,
         checkpoints=checkpoints,
-        tracking=_make_tracking_variables(spec, files, stopped),
+        tracking={},  # sent with each start, so that the workers can start while the MLflow run is created
         rank_variables=command.rank_variables,
         variables={**parents, **make_script_variables(started.parent or started.run)},
         autosave=autosave if command.autosave and not command.resumes else None,
@@ -103,7 +103,8 @@ def remove_autosaves(spec: Spec, files: RunFolder) -> None:
             storage.remove(name)
 
 
-def _make_tracking_variables(spec: Spec, files: RunFolder, stopped: Callable[[], bool]) -> Mapping[str, str]:
+def make_tracking_variables(spec: Spec, files: RunFolder, stopped: Callable[[], bool]) -> Mapping[str, str]:
+    """Return a command's variables for MLflow, once its run exists or `stopped` is set."""
     if not spec.tracking.enabled:
         return {}
     uri = spec.tracking_uri(files.state)

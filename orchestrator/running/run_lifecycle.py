@@ -14,7 +14,7 @@ import structlog
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.engine_interfaces import Observer, Pool, Strategy
-from ripieno.orchestrator.core.event_and_action_types import DEVICE, Actions, EventBatch
+from ripieno.orchestrator.core.event_and_action_types import DEVICE, TRACKING, Actions, EventBatch
 from ripieno.orchestrator.errors import JournalDamaged, NoPlace, RunFailed
 from ripieno.orchestrator.journal.backup import read_backup_record
 from ripieno.orchestrator.journal.code_version import get_code_version
@@ -33,7 +33,7 @@ from ripieno.orchestrator.running.client_state_spill import ClientStateSpill
 from ripieno.orchestrator.running.command_code_watch import CommandCodeWatch
 from ripieno.orchestrator.running.engine_event_loop import Engine, freeze_gc, reconcile, run_now
 from ripieno.orchestrator.running.existing_run_detection import clean_up_failed_start
-from ripieno.orchestrator.running.external_program_launch import remove_autosaves
+from ripieno.orchestrator.running.external_program_launch import make_tracking_variables, remove_autosaves
 from ripieno.orchestrator.running.final_artifacts import (
     finish_failed_run,
     write_model,
@@ -384,6 +384,9 @@ def _open_pool(run: OpenRun, hooks: RunHooks, executor: DirectExecutor, workers:
         if (command := run.spec.command) is not None:
             ends_hung = command.hang_restarts > 0
             pool.hang_detector = HangDetector(run.files, command.silence_s, pool.alerts.append, ends_hung=ends_hung)
+            launched_s = pool.clock.read()
+            pool.command_params = {TRACKING: dict(make_tracking_variables(run.spec, run.files, hooks.stop))}
+            pool.clock.set(launched_s)  # the wait for MLflow must not use up `times.patience_s`
         executor.pool = pool
         workers.callback(setattr, executor, "pool", None)
     return pool

@@ -43,6 +43,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     EventBatch,
     Failure,
     Joined,
+    Json,
     Late,
     Left,
     Ref,
@@ -129,6 +130,7 @@ class RemotePool:
         demand: The engine sets it in an elastic search.
         fixed_workers: Those that stay even if they have no work.
         hang_detector: Watches the run's command, if it is set.
+        command_params: Sent with each start of the command, but not journaled.
         usage: The use of the workers' hosts and GPUs, which the launcher passes to `record_usage`.
         add_record: Stores the reports that a trial's result carries; see `OutputReceiver`.
         exports: Stores the outputs of exports, on a background thread.
@@ -177,6 +179,7 @@ class RemotePool:
         self._is_interrupted = False  # since the last `wait`; a drain only wakes the engine
         self.alerts = deque[str](maxlen=MAX_ALERTS)
         self.hang_detector: HangDetector | None = None
+        self.command_params: Mapping[str, Json] = {}
         self._silence = SilenceDetector(get_silence_limit_s(heartbeat_s), 5 * heartbeat_s)
         self._members: set[str] = set()  # members of a collective exchange, which send heartbeats more often
         self._next_check_s = 0.0
@@ -329,10 +332,11 @@ class RemotePool:
         batches: dict[Peer, list[pb.Assignment]] = {}
         for assignment in assignments:
             self._outstanding.add(assignment)
-            if assignment.work.kind == COMMAND:
-                self._command.note_start(assignment.worker)
             peer = self._peers[assignment.worker]
             sent = assignment if peer.shares else self.exports.add_folder(assignment)
+            if assignment.work.kind == COMMAND:
+                self._command.note_start(assignment.worker)
+                sent = sent._replace(work=sent.work._replace(params={**sent.work.params, **self.command_params}))
             batches.setdefault(peer, []).append(assignment_to_proto(sent))
         Peer.assign_all(batches)
 

@@ -27,6 +27,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     NODE,
     REJECT_EXIT,
     TERMINATE,
+    TRACKING,
     Cause,
     Failure,
     Result,
@@ -37,6 +38,7 @@ from ripieno.orchestrator.external_programs.environment import (
     SAVED_FILE,
     CommandSettings,
     prepare_node,
+    set_tracking,
 )
 from ripieno.orchestrator.external_programs.node_processes import End, NodeProcesses, find_free_port
 from ripieno.orchestrator.external_programs.process_stacks import read_process_stacks
@@ -150,6 +152,7 @@ class _Node:
                 return Failure(Cause.CANCELLED, "the command ended on another node")
             return None
 
+        settings = set_tracking(self._settings, start.get(TRACKING, self._settings.tracking))
         with make_scratch_folder() as folder:
             self._saved_file = folder / "saved"
             if self._settings.autosave is not None:
@@ -161,7 +164,7 @@ class _Node:
             hooks = json.dumps({"stacks": {"folder": gettempdir()}})
             variables = {ENGINE_FILE: str(file), SAVED_FILE: str(self._saved_file), HOOKS: hooks}
             return NodeProcesses(
-                msgspec.structs.replace(self._settings, variables={**self._settings.variables, **variables}),
+                msgspec.structs.replace(settings, variables={**settings.variables, **variables}),
                 start,
                 self._address,
                 self._print_line,
