@@ -8,7 +8,7 @@ import structlog
 
 from ripieno.cluster.scratch_folders import make_scratch_folder
 from ripieno.code_importer import SourceFiles
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.core.event_and_action_types import FIND_PORT, Actions, EventBatch
 from ripieno.orchestrator.storage.code_copies import (
     CodeDamaged,
     copy_folders,
@@ -38,7 +38,8 @@ class CommandCodeWatch:
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         now_s = time.monotonic()
-        if not actions.submit or self._spent_s > ALLOWANCE_S + MAX_TIME_FRACTION * (now_s - self._began_s):
+        is_starting = any(item.work.kind != FIND_PORT for item in actions.submit)
+        if not is_starting or self._spent_s > ALLOWANCE_S + MAX_TIME_FRACTION * (now_s - self._began_s):
             return
         try:
             self._record_changes()

@@ -371,8 +371,8 @@ def freeze_gc() -> Iterator[None]:
     Objects that are frozen already stay so. They are shared with a fork server, and a collection would copy them all.
     """
     is_shared = gc.get_freeze_count() > MAX_IMMORTAL_OBJECTS
-    gc.collect()
     if not is_shared:
+        gc.collect()
         gc.freeze()
     try:
         with collect_rarely():
