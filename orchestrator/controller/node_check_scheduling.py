@@ -9,7 +9,8 @@ from typing import NamedTuple, TypeAlias
 
 import structlog
 
-from ripieno.cluster.launchers.node_check import CheckRequest, CheckResult, NodeReport
+from ripieno.cluster.check_processes import CheckResult
+from ripieno.cluster.launchers.node_check import CheckRequest, NodeReport
 from ripieno.orchestrator.controller.node_table import NodeRecord
 from ripieno.orchestrator.scheduling.node_health import COMMAND_CHECK, GPU_PROBE, Health
 
