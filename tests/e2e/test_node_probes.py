@@ -45,7 +45,7 @@ from pathlib import Path
 if gpu := os.environ.get("CUDA_VISIBLE_DEVICES"):  # the importing process outlives its trials
     folder = Path(os.environ["BREAKABLE_GPUS"])
     (folder / "libdxcore.so").write_text("mapped like a CUDA context")
-    context = mmap.mmap(os.open(folder / "libdxcore.so", os.O_RDWR), 0)
+    context = mmap.mmap(os.open(folder / "libdxcore.so", os.O_RDONLY), 0, access=mmap.ACCESS_READ)
     (folder / f"memory-{gpu}").write_text(json.dumps({os.getpid(): 95}))
 
 
