@@ -340,6 +340,9 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"System": "system", "MLflow": "MLflow", "First round, s": with_range("first round, s"),
          "Exit, s": with_range("whole, s")},
     ),
+    "backlog": Table(
+        "start_up --part backlog", "start_up_backlog", {"MLflow": "MLflow", "Idle, s": with_range("idle, s")},
+    ),
     "code_copy": Table(
         "start_up --part code", "start_up_code",
         {"Copied by": "copied by", "Time per run, s": with_range("copy, s"), "Disk space, in copies": "copies"},
