@@ -40,6 +40,7 @@ def make_task(run, seconds, factor):
         "workers": 2,
         "min_workers": 2,
         "quorum": "full",
+        "gradients_per_round": 2,  # otherwise, the step in which a worker is lost has half the batch
         "model": {"run": run, "batch_s": BATCH_S},
         "batch_size": 32,
         "epochs": steps,
