@@ -43,7 +43,7 @@ class Attempt(NamedTuple):
 
 
 class Finding(NamedTuple):
-    """What a check has found wrong with a worker's GPUs.
+    """A fault of a worker's GPUs that a check has found.
 
     Attributes:
         outcome: "probe" if the GPU probe failed, "occupied" if a foreign process fills their memory, and "error" if

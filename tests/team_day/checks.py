@@ -1,4 +1,4 @@
-"""What must hold for each run, and at the end of the day."""
+"""The checks of each run, and of the whole day."""
 
 from collections import Counter, defaultdict
 

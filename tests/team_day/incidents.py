@@ -1,4 +1,4 @@
-"""What happens to the team. Each incident waits for work that it can hit, and checks the response."""
+"""The day's incidents. Each waits for work that it can hit, and checks the response."""
 
 import re
 import time
