@@ -16,7 +16,8 @@ float64 and seeding each work item.
 Windows are interleaved in shuffled order, and all processes stay alive but idle outside their own. `ours / DDP` is the
 median of per-repetition ratios, so that background load affects both sides.
 
-That is the part `tasks`. The part `scripts` measures the DDP loop itself with `BackupWorkers` in place of DDP.
+That is the part `tasks`. The part `scripts` measures the DDP loop itself with `BackupWorkers` in place of DDP. The
+parts `models` and `counts` are in `whole_steps`.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from benchmarks.step_overhead.ddp import Ddp
 from benchmarks.step_overhead.ours import Ours
 from benchmarks.step_overhead.scripts import measure_scripts
 from benchmarks.step_overhead.task import BATCH_SIZE, WARM_UP, WIDTHS
+from benchmarks.step_overhead.whole_steps import count_steps, time_steps
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.ray_prestart import WORKER_MODULES, build_base_environment
@@ -58,8 +60,12 @@ class Servers(NamedTuple):
 
 
 def measure(*, quick: bool, part: str = "") -> Report:
+    if part == "models":
+        return time_steps(quick=quick)
+    if part == "counts":
+        return count_steps()
     if part not in ("", "tasks", "scripts"):
-        raise SystemExit(f"step_overhead has no part {part!r}. Its parts: tasks, scripts.")
+        raise SystemExit(f"step_overhead has no part {part!r}. Its parts: tasks, scripts, models, counts.")
     steps, repetitions = (QUICK_STEPS, QUICK_REPETITIONS) if quick else (STEPS, REPETITIONS)
     settings = {"quick": quick, "repetitions": repetitions, "steps": steps, "batch_size": BATCH_SIZE}
     report = Report("step_overhead", settings)

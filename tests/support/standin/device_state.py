@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from threading import RLock
 
 import torch
 
@@ -20,12 +21,23 @@ FAULTS = "BREAKABLE_GPUS"
 
 @dataclass(eq=False)
 class Usage:
-    """What a block of code used. `syncs` counts the times that the host would have waited for a GPU."""
+    """What a block of code used.
+
+    Attributes:
+        syncs: The times that the host would have waited for a GPU.
+        operators: Those that touch the device's memory, and so neither views nor allocations. A `foreach` operator
+            counts once for each tensor, although CUDA may fuse them.
+        read_bytes, written_bytes: The sizes of those operators' inputs and outputs.
+    """
 
     to_device_bytes: int = 0
     to_host_bytes: int = 0
     syncs: int = 0
     peak_bytes: int = 0
+    operators: int = 0
+    read_bytes: int = 0
+    written_bytes: int = 0
+    collectives: int = 0
 
 
 @dataclass
@@ -38,6 +50,7 @@ class DeviceState:
     owner_pid: int = 0
     total: Usage = field(default_factory=Usage)
     measuring: list[Usage] = field(default_factory=list)
+    _counting: RLock = field(default_factory=RLock)
 
     def check_usable(self) -> None:
         if self.owner_pid != (pid := os.getpid()):
@@ -51,11 +64,12 @@ class DeviceState:
         if self.error:
             raise torch.AcceleratorError(f"{NAME} error: {self.error}")
 
-    def count(self, *, to_device_bytes: int = 0, to_host_bytes: int = 0, syncs: int = 0) -> None:
-        for usage in (self.total, *self.measuring):
-            usage.to_device_bytes += to_device_bytes
-            usage.to_host_bytes += to_host_bytes
-            usage.syncs += syncs
+    def count(self, **amounts: int) -> None:
+        """Add to the fields of `Usage`."""
+        with self._counting:
+            for usage in (self.total, *self.measuring):
+                for name, amount in amounts.items():
+                    vars(usage)[name] += amount
 
     def allocate(self, size_bytes: int) -> None:
         """Add to the allocated memory. A negative size frees it."""

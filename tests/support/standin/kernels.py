@@ -24,6 +24,9 @@ NONDETERMINISTIC = re.compile(
 SYNCHRONIZING = re.compile(r"_local_scalar_dense|equal|nonzero|masked_select|bincount|_?unique.*")
 """Operations whose result, or its shape, the host must wait for."""
 
+ALLOCATING = re.compile(r"empty.*|resize_")
+OVERWRITING = re.compile(r"fill_|zero_")
+
 INDEX_ERROR = re.compile(r"out of bounds|index out of range")
 NO_REDUCTION = 0
 
@@ -65,6 +68,22 @@ def _check_argument(operation: str, argument: Any, value: Any) -> None:
             )
 
 
+def _count_bytes(value: Any) -> int:
+    if isinstance(value, Tensor):
+        return 0 if value.is_cpu else min(value.nbytes, value.untyped_storage().nbytes())  # it may be expanded
+    return sum(map(_count_bytes, value)) if isinstance(value, list | tuple) else 0
+
+
+def _count_operator(name: str, schema: Any, named: dict[str, Any], results: Any) -> None:
+    is_view = any(result.alias_info and not result.alias_info.is_write for result in schema.returns)
+    if is_view or ALLOCATING.fullmatch(name):
+        return
+    inputs = [named.get(argument.name) for argument in schema.arguments if not argument.is_out]
+    outputs = [named.get(argument.name) for argument in schema.arguments if argument.is_write]
+    read_bytes = 0 if OVERWRITING.fullmatch(name) else _count_bytes(inputs)
+    state.count(operators=1, read_bytes=read_bytes, written_bytes=_count_bytes(outputs or results))
+
+
 def make_kernel(op: Any) -> Callable[..., Any]:
     """Return the device's kernel for an operator overload that the CPU implements."""
     name, arguments = op._schema.name.rpartition(":")[2], op._schema.arguments
@@ -87,7 +106,9 @@ def make_kernel(op: Any) -> Callable[..., Any]:
             kwargs["device"] = torch.device("cpu")
         random = torch.Tag.nondeterministic_seeded in op.tags and not os.environ.get(CPU_RNG)
         with _use_device_generator() if random else nullcontext():
-            return _run_on_host(target, args, kwargs, mutates=op._schema.is_mutable)
+            results = _run_on_host(target, args, kwargs, mutates=op._schema.is_mutable)
+        _count_operator(name, op._schema, named, results)
+        return results
 
     return kernel
 
@@ -127,6 +148,7 @@ def _run_on_host(op: Any, args: Any, kwargs: dict[str, Any], *, mutates: bool) -
 def copy_from(source: Any, target: Tensor, non_blocking: bool = False) -> Tensor:
     """The kernel behind `copy_` and `to`."""
     state.check_usable()
+    state.count(operators=1, read_bytes=_count_bytes(source), written_bytes=_count_bytes(target))
     if not isinstance(source, Tensor):
         view_on_host(track(target, writes=True)).fill_(source)
         return target
@@ -146,6 +168,7 @@ def make_collective(op: Any) -> Callable[..., Any]:
 
     def collective(*args: Any, **kwargs: Any) -> Any:
         state.check_usable()
+        state.count(collectives=1)
         results = _run_on_host(op, args, kwargs, mutates=False)
         if (work := results[-1] if isinstance(results, tuple) else results) is not None:
             work.wait()

@@ -23,6 +23,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import ErrorType
 
 from tests.support.standin import streams
+from tests.support.standin.device_state import state
 from tests.support.standin.memory import track, view_on_host
 
 SPEED_UP = 500
@@ -130,6 +131,7 @@ class ProcessGroupNCCL:
 
     def _launch(self, run: Callable[[torch.Tensor, streams.Event], Any], tensor: torch.Tensor, *, writes: bool) -> Any:
         assert not tensor.is_cpu, "NCCL takes only device tensors"
+        state.count(collectives=1)
         self.eager_connect_single_device(None)
         with self._lock:  # [U getNcclComm] holds the lock while it waits for the initialization
             if self.aborted.is_set():
