@@ -37,7 +37,7 @@ BENCHMARKS = {
     "overlap": "local SGD over slow links, with and without `overlap`: time and accuracy; --part links or accuracy",
     "stragglers": "`balance` on ranks that sleep; or --part compute, planning or trl, which needs TRL and the Hub",
     "step_hooks": "the time that an empty hook, one that uses the model, and `sparse` add to a step",
-    "step_overhead": "a step's time against DDP over gloo; --part tasks or scripts, or for whole steps models or counts",
+    "step_overhead": "a step's time and work, against DDP over gloo; --part tasks, scripts, models or counts",
     "scheduler": "Pollux and Philly workloads under each scheduling policy, and decision time; --part NAME",
     "start_up": "time to the first round and to the end of a ten-round run, against Ray Train; --part code or backlog",
     "goodput": "goodput and time to a target loss under failures, against Ray Train; or --part saves",

@@ -28,7 +28,7 @@ It sends each worker three requests, of which two list all gradients. The centra
 ENGINE_S_PER_LEASE, MEMBER_S, MEMBER_S_PER_WORKER = 9e-4, 1e-3, 4.7e-5
 """The engine's time per lease and worker, and a member's per step; from `scalability --part control_plane`."""
 
-ELEMENT_BYTES = {"int32": 4, "bfloat16": 2}
+ELEMENT_BYTES = {"int32": 4, "float32": 4, "bfloat16": 2}
 FLOAT_BYTES = 4
 
 

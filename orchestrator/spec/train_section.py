@@ -234,10 +234,10 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
         "workers. `central` sends all gradients to one process. `auto` picks `collective` for workers with GPUs or on "
         "remote hosts, and for a single worker with a large model",
     )
-    exchange_dtype: Literal["int32", "bfloat16"] = Field(
+    exchange_dtype: Literal["int32", "float32", "bfloat16"] = Field(
         default="int32",
-        description="data type in which the all-reduce sends gradients. bfloat16 halves the traffic, but `ripieno "
-        "replay` then cannot reproduce the weights exactly",
+        description="data type in which the all-reduce sends gradients. float32 is DDP's sum, which is faster, and "
+        "bfloat16 also halves the traffic. Only with int32 can `ripieno replay` reproduce the weights exactly",
     )
     audit_every: int | None = Field(
         default=None,

@@ -145,8 +145,9 @@ def test_a_resumed_run_has_its_steps_recomputed_by_workers_and_ends_as_a_replay(
     assert watcher.answers("load")
 
 
-def test_two_workers_equal_torch_on_the_joined_batch(tmp_path):
-    spec = make_spec(tmp_path, "tests.support.digits_task:Digits", workers=2, clip_norm=0.5)
+@pytest.mark.parametrize("dtype", ["int32", "float32"])
+def test_two_workers_equal_torch_on_the_joined_batch(tmp_path, dtype):
+    spec = make_spec(tmp_path, "tests.support.digits_task:Digits", workers=2, clip_norm=0.5, exchange_dtype=dtype)
     outcome = start(spec, open_pool=Workers().open_pool)
     context = Context(Digits(), spec.seed)
     model = context.new_model({}).module
@@ -208,9 +209,10 @@ def test_a_missing_network_interface_is_reported_before_training(tmp_path):
 
 
 @pytest.mark.soak
-def test_a_bfloat16_exchange_trains_and_replays_decisions_only(tmp_path):
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_a_floating_point_exchange_trains_and_replays_decisions_only(tmp_path, dtype):
     watcher = Watcher()
-    spec = make_spec(tmp_path, exchange_dtype="bfloat16")
+    spec = make_spec(tmp_path, exchange_dtype=dtype)
     outcome = start(spec, open_pool=Workers().open_pool, observers=[watcher])
     watcher.require_equal_replicas()
     again = replay(outcome.folder)

@@ -13,6 +13,7 @@ Source: Sapio et al. 2021, SwitchML, arXiv:1903.06701, sums gradients as integer
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
@@ -30,9 +31,11 @@ class Format(NamedTuple):
     mantissa_bits: int
     bias: int
 
-    def find_exponents(self, blocks: Tensor) -> Tensor:
-        """Return the biased exponent of the largest magnitude in each block: [blocks, BLOCK] -> [blocks]."""
-        largest = torch.maximum(blocks.amax(1), blocks.amin(1).neg_()).abs_()  # `blocks.abs()` would write a copy
+    def find_exponents(self, tiles: Sequence[Tensor]) -> Tensor:
+        """Return the biased exponent of the largest magnitude in each block of some [blocks, BLOCK] tensors."""
+        bounds = [(blocks.amax(1), blocks.amin(1)) for blocks in tiles]  # `blocks.abs()` would write a copy
+        highest, lowest = map(torch.cat, zip(*bounds, strict=True)) if len(bounds) > 1 else bounds[0]
+        largest = torch.maximum(highest, lowest.neg_()).abs_()
         return (largest.view(self.integer) >> self.mantissa_bits).to(self.exponent)
 
     def make_scales(self, exponents: Tensor) -> Tensor:
@@ -45,13 +48,13 @@ class Format(NamedTuple):
         scales = (biased << self.mantissa_bits).view(self.floating)
         return scales.masked_fill_(exponents > 2 * self.bias, torch.nan)[:, None]
 
-    def quantize(self, blocks: Tensor, share: float, scales: Tensor, out: Tensor) -> Tensor:
-        """Return one gradient's term of the sum, in the memory of the floating-point tensor `out`."""
-        return out.view(self.integer).copy_(torch.mul(blocks, scales * share, out=out).round_())
+    def quantize(self, blocks: Tensor, factors: Tensor, out: Tensor) -> Tensor:
+        """Return a term of the sum, in the memory of the floating-point `out`. `factors` are scales times the share."""
+        return out.view(self.integer).copy_(torch.mul(blocks, factors, out=out).round_())
 
-    def dequantize(self, total: Tensor, scales: Tensor) -> Tensor:
-        """Return the mean, in the memory of the sum `total`."""
-        return total.view(self.floating).copy_(total).div_(scales)
+    def dequantize(self, total: Tensor, scales: Tensor, out: Tensor) -> Tensor:
+        """Return the mean in `out`, which may be the memory of the sum `total`."""
+        return out.copy_(total).div_(scales)
 
 
 def choose_format(dtype: torch.dtype) -> Format:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from functools import reduce
-from typing import Literal, NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
-from ripieno.trainers.gradient_exchange.fixed_point_gradients import choose_format
+from ripieno.trainers.gradient_exchange.bucket_sums import BucketSum, WireDtype
 from ripieno.trainers.gradient_exchange.gradient_buckets import Bucket, plan_buckets
 from ripieno.trainers.gradient_exchange.model_buffer_averaging import BufferMean
 from ripieno.trainers.gradient_exchange.process_group import Group
@@ -19,8 +18,6 @@ from ripieno.trainers.tensors.checksums import differ
 from ripieno.trainers.tensors.device_transfer import Scalar, copy_to_host, read_scalars
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, Layout
-
-WireDtype: TypeAlias = Literal["int32", "bfloat16"]
 
 IN_FLIGHT = 4
 """Buckets whose all-reduce may be under way at a time."""
@@ -65,7 +62,7 @@ def average(
         loss_weights: How much each of the step's gradients counts; not all 0.
         samples: How much each gradient's floating-point buffers count. Other buffers come from the first gradient.
         group: The members.
-        wire_dtype: "bfloat16" halves the bytes, and its bits depend on the group.
+        wire_dtype: See `BucketSum.start`.
         measure: Called with the flat mean. Its scalars are read when the device has finished.
         out: An earlier mean gradient to overwrite, or the `flat` of the first of `own`.
         buckets: Replaces the default of `plan_buckets`.
@@ -76,32 +73,25 @@ def average(
     Exact: With "int32" the bits do not depend on who holds which gradient, and a single gradient passes unchanged.
     Cost: One wait for the device; more in the first step of a group that changes a buffer, or that reshapes one.
     """
-    if group.size == len(loss_weights) == 1 and wire_dtype == "int32":
+    if group.size == len(loss_weights) == 1 and wire_dtype != "bfloat16":
         return _concat_gradient(layout, weights, own[0], measure, out)
     mean = torch.empty_like(weights[PARAMETERS]) if out is None else out
     shares = {position: loss_weights[position] / sum(loss_weights) for position in own}
-    start = _sum_floats if wire_dtype == "bfloat16" else _copy_bits if len(loss_weights) == 1 else _sum_integers
-    dtype = choose_format(mean.dtype).floating
-    in_flight: deque[tuple[Bucket, Callable[[], Tensor]]] = deque()
-
-    def finish_oldest() -> None:
-        bucket, result = in_flight.popleft()
-        bucket.unpack(result(), mean)
-
+    in_flight: deque[Callable[[], None]] = deque()
     for bucket in buckets or plan_buckets(tuple(piece.size for piece in layout.pieces)):
-        terms = []
+        total = BucketSum(bucket, mean, group)
         for position, gradient in own.items():
             gradient.wait(segment.parameter for segment in bucket.segments)
             if not gradient.withdrawn:
-                terms.append((bucket.pack(gradient.tensors, dtype, mean.device), shares[position]))
-        in_flight.append((bucket, start(terms, bucket.allocate(mean, dtype), group)))
+                total.add(gradient.tensors, shares[position])
+        in_flight.append(total.start(wire_dtype, len(loss_weights)))
         if len(in_flight) > IN_FLIGHT:
-            finish_oldest()
+            in_flight.popleft()()
     for gradient in own.values():
         gradient.wait()
     buffers = BufferMean(weights, own, samples, len(layout.pieces), group, mean.device)
     while in_flight:
-        finish_oldest()
+        in_flight.popleft()()
     measured, flags = _read_and_verify(measure(mean), list(own.values()), buffers.flags, group)
     return MeanGradient(mean, *buffers.finish(flags), measured)
 
@@ -142,34 +132,3 @@ def _concat_gradient(
     buffers = {name: new for name, new in gradient.buffers.items() if not new.is_cpu or differ(new, weights[name])}
     measured, _ = _read_and_verify(measure(mean), [gradient], torch.empty(0), Group(mean.device))
     return MeanGradient(mean, buffers, frozenset(gradient.list_unused()), measured)
-
-
-Terms: TypeAlias = Sequence[tuple[Tensor, float]]
-"""A member's packed gradients of one bucket, each with its share. They are only read."""
-
-
-def _sum_integers(terms: Terms, out: Tensor, group: Group) -> Callable[[], Tensor]:
-    """Start a bucket's all-reduce, which may use the memory of `out`. Returns a function that waits for the result."""
-    format_ = choose_format(out.dtype)
-    found = [format_.find_exponents(blocks) for blocks, _ in terms]
-    exponents = reduce(torch.maximum, found) if found else out.new_zeros(len(out), dtype=format_.exponent)
-    scales = format_.make_scales(group.maximum(exponents))
-    total = format_.quantize(*terms[0], scales, out) if terms else out.view(format_.integer).zero_()
-    for blocks, share in terms[1:]:
-        total += format_.quantize(blocks, share, scales, torch.empty_like(out))
-    wait = group.start_sum(total)
-    return lambda: format_.dequantize(wait(), scales)
-
-
-def _copy_bits(terms: Terms, out: Tensor, group: Group) -> Callable[[], Tensor]:
-    """Start a broadcast of a single gradient, by adding its bit patterns to the other members' zeros."""
-    local_sum = out.copy_(terms[0][0]) if terms else out.zero_()
-    wait = group.start_sum(local_sum.view(choose_format(out.dtype).integer))
-    return lambda: wait().view(out.dtype)
-
-
-def _sum_floats(terms: Terms, out: Tensor, group: Group) -> Callable[[], Tensor]:
-    total = torch.mul(*terms[0], out=out) if terms else out.zero_()
-    for blocks, share in terms[1:]:
-        total.add_(blocks, alpha=share)
-    return group.start_sum(total.bfloat16())

@@ -114,7 +114,7 @@ class Collective:
 
     always: bool = True
     required: bool = True
-    dtype: Literal["int32", "bfloat16"] = "int32"
+    dtype: Literal["int32", "float32", "bfloat16"] = "int32"
     exact: bool = True
     snapshot_s: float | None = None
     min_workers: int = 1

@@ -23,6 +23,7 @@ def make_spec(gpu=0, **train):
         ({"gpu": 1, "exchange": "central"}, "central"),
         ({"exchange": "collective"}, "collective"),
         ({"exchange_dtype": "bfloat16"}, "collective"),
+        ({"exchange_dtype": "float32"}, "collective"),
     ],
 )
 def test_gpus_and_explicit_settings_choose_the_exchange(options, path):
