@@ -79,6 +79,7 @@ from ripieno.trainers.tasks.sample_order import has_custom_order
 from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
 from ripieno.trainers.user_code_exit_guard import intercept_exits, is_shutdown_request
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
+from ripieno.trainers.weights.weight_checksums import WeightChecksums
 
 Metrics: TypeAlias = Mapping[str, float]
 Outcome: TypeAlias = tuple[Mapping[str, Ref], Metrics]
@@ -158,7 +159,8 @@ class Member:
         if AUDIT in work.params:
             return self._audit(work, options["version"])
         gradients = self._gradients  # read first: a step replaces it before it changes the replica
-        weights = self._require_replica(options["version"]).weights
+        replica = self._require_replica(options["version"])
+        weights = replica.weights
         gradient = gradients[work.id] = LocalGradient(
             len(self._context.model(_get_model_arguments(work)).layout.pieces)
         )
@@ -169,7 +171,8 @@ class Member:
             with intercept_exits(), self._finish_on_device():
                 if STOP_AFTER in work.params:
                     return {}, self._take_local_steps(work, weights, gradient, options.get("inner"))
-                return {}, self._compute_gradient(work, weights, gradient, options["overlap"] and self._may_overlap)
+                overlap = options["overlap"] and self._may_overlap
+                return {}, self._compute_gradient(work, weights, replica.checksums, gradient, overlap)
         except BaseException as error:
             if isinstance(error, SharedMemoryFull) or is_shutdown_request(error):
                 raise
@@ -222,7 +225,9 @@ class Member:
     def _is_interrupted(self, gradient: LocalGradient) -> bool:
         return self._delays_step(gradient) or self._session.interrupted()
 
-    def _compute_gradient(self, work: Work, weights: Tensors, gradient: LocalGradient, overlap: bool) -> Metrics:
+    def _compute_gradient(
+        self, work: Work, weights: Tensors, checksums: WeightChecksums, gradient: LocalGradient, overlap: bool
+    ) -> Metrics:
         leased, started_s = self._pass, perf_counter()
         slowdown = injected_slowdown.Slowdown(self._slow_factor, lambda: gradient.dropped)
         meter = BatchMeter(self._context)
@@ -243,7 +248,9 @@ class Member:
         context = replace(self._context, work_id=work.id, interrupted=partial(self._is_interrupted, gradient))
         request = msgspec.convert(work.params, GradientParams)
         self._sharing = context.model(request.model)
-        metrics = stream_gradient(request, weights, context, gradient, announce if overlap else None, slowdown.poll)
+        metrics = stream_gradient(
+            request, weights, context, gradient, announce if overlap else None, slowdown.poll, checksums
+        )
         return meter.add_to(metrics)
 
     def _take_local_steps(self, work: Work, weights: Tensors, gradient: LocalGradient, inner: str | None) -> Metrics:
@@ -576,7 +583,7 @@ class Member:
         reduce = partial(average, layout, weights, gradients, params["weights"], samples, wire_dtype=params["dtype"])
         reduce, self._mean_buffer = partial(reduce, out=self._mean_buffer), None
         if self._context.device.type != "cpu":
-            reduce = partial(reduce, measure=replica.measure)
+            reduce = partial(reduce, measure=partial(replica.measure, has_pass=bool(gradients)))
         if leased is None and self._group.size > 1:
             mean = self._block_on(reduce, params["timeout_s"], wait=False)
         else:

@@ -35,7 +35,6 @@ from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.gradient_exchange.rendezvous import describe_machine, find_own_address
 from ripieno.trainers.hooks.step_hooks import strip_memory
 from ripieno.trainers.operations.all_reduce_replica import (
-    CHECKSUM_BITS,
     SHARD,
     SUMMED,
     Replica,
@@ -49,6 +48,7 @@ from ripieno.trainers.optimizing.functional_optimizer import Stepper
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, view_bytes
 from ripieno.trainers.training.worker_context import Context, SingleItemCache, allocate_private
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, select_frozen_overrides
+from ripieno.trainers.weights.weight_checksums import CHECKSUM_BITS
 
 POLL_S = 0.02
 

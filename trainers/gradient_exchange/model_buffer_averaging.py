@@ -84,10 +84,14 @@ class BufferMean:
     def _make_flags(self, after: Tensors, gradient: LocalGradient) -> Tensor:
         if gradient.withdrawn:
             return self._fill(len(self._before) + len(gradient.tensors), WITHDRAWN)
-        flags: list[Tensor] = []
-        for name, old in self._before.items():
-            flag = differ(after[name], old) if _has_same_form(after[name], old) else RESHAPED
-            flags.append(self._fill(1, int(flag)) if not isinstance(flag, Tensor) else flag.to(torch.uint8).view(1))
+        found = [
+            differ(after[n], old) if _has_same_form(after[n], old) else RESHAPED for n, old in self._before.items()
+        ]
+        if self._device.type == "cpu":
+            return torch.tensor([*found, *(tensor is not None for tensor in gradient.tensors)], dtype=torch.uint8)
+        flags = [
+            flag.view(torch.uint8).view(1) if isinstance(flag, Tensor) else self._fill(1, int(flag)) for flag in found
+        ]
         if not gradient.list_unused():
             return torch.cat([*flags, self._fill(len(gradient.tensors), 1)])
         used = torch.tensor([tensor is not None for tensor in gradient.tensors], dtype=torch.uint8)
@@ -117,14 +121,16 @@ class BufferMean:
         def finish() -> Tensors:
             mean = wait().to(dtype) if is_summed else average_buffer(names[0], list(wait().view(dtype)), self._samples)
             parts = mean.split_with_sizes(sizes)
-            return {name: part.view(old.shape) for name, part, old in zip(names, parts, before, strict=True)}
+            return {
+                n: p if old.dim() == 1 else p.view(old.shape) for n, p, old in zip(names, parts, before, strict=True)
+            }
 
         return finish
 
     def _flatten(self, names: Sequence[str], position: int) -> list[Tensor]:
         """Return these buffers after a pass, but the earlier value of one that it has reshaped."""
         pairs = ((self._after[position][name], self._before[name]) for name in names)
-        return [(new if _has_same_form(new, old) else old).to(self._device).reshape(-1) for new, old in pairs]
+        return [(new if _has_same_form(new, old) else old).to(self._device).flatten() for new, old in pairs]
 
     def _gather_means(self, names: Sequence[str]) -> dict[str, Tensor]:
         found = {f"{position}/{name}": after[name] for position, after in self._after.items() for name in names}

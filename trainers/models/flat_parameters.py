@@ -86,7 +86,7 @@ class FlatModel:
             settings, self._trained, resolve_group_options(settings, [piece.name for piece in self.layout.pieces])
         )
 
-    def load(self, weights: Tensors, *, share: bool = False) -> None:
+    def load(self, weights: Tensors, *, share: bool = False, sums: Tensor | None = None) -> None:
         """Switch to train mode, copy the weights in, and clear leftover gradients.
 
         `train()` is called before the copy, so that a module that merges weights in `eval()` has unmerged them by then.
@@ -96,6 +96,7 @@ class FlatModel:
             weights: A weights value, on the host or on the device.
             share: Make the parameters views of `weights`, which are on the device, until `unshare` or the next `load`.
                 Pass a new mapping after each update of its tensors.
+            sums: With `share`, the result of `WeightChecksums.sum_parameters`, which saves a pass.
         Raises:
             WeightsMismatch: The weights do not fit the model.
         """
@@ -109,7 +110,7 @@ class FlatModel:
                 parameter.grad = None
             if slot.table.get(slot.key) is not parameter:
                 slot.put(parameter)
-        self._storage.load(weights[PARAMETERS], weights if share else None)
+        self._storage.load(weights[PARAMETERS], weights if share else None, sums)
         self._others = select_frozen_overrides(weights)
         if self._frozen.parameters:
             self._frozen.load({name: self.layout.get_frozen(weights, name) for name in self._frozen.parameters})
@@ -132,8 +133,19 @@ class FlatModel:
 
     def load_buffers(self, weights: Tensors) -> None:
         """Copy in only the buffers. Raises WeightsMismatch."""
+        targets, sources = [], []
         for slot, name in self._buffers:
-            self._load_buffer(slot, name, weights[BUFFER + name])
+            own = self._own[name]
+            value = weights[BUFFER + name]
+            if slot.key != EXTRA and own.shape == value.shape and own.dtype is value.dtype:
+                slot.table[slot.key] = own  # a reassigned buffer may be a view of another tensor
+                targets.append(own)
+                sources.append(value if own.is_cpu else pin_for(value, own.device))
+            else:
+                self._replace_buffer(slot, name, value)
+        if targets:
+            with torch.no_grad():
+                torch._foreach_copy_(targets, sources, non_blocking=all(not own.is_cpu for own in targets))
 
     def weights(self, *, on_device: bool = False) -> Tensors:
         """Return a copy of the current weights, including in-place changes made by the module itself.
@@ -219,13 +231,13 @@ class FlatModel:
         if UNUSED in out:
             out[UNUSED].copy_(self._find_unused())
         gradients = self.take_gradients()
-        found: dict[int | str, Tensor] = {n: g.reshape(-1) for n, g in enumerate(gradients) if g is not None}
+        found: dict[int | str, Tensor] = {n: g.flatten() for n, g in enumerate(gradients) if g is not None}
         found.update(self.buffers())
         found = copy_to_host(found)
         flat, pieces = out[PARAMETERS], enumerate(self.layout.pieces)
         torch.cat([found.pop(n) if n in found else flat.new_zeros(piece.size) for n, piece in pieces], out=flat)
-        for name, buffer in found.items():
-            out[str(name)].copy_(buffer)
+        if found:
+            torch._foreach_copy_([out[str(name)] for name in found], list(found.values()))
         return out
 
     def take_gradients(self) -> list[Tensor | None]:
@@ -282,19 +294,16 @@ class FlatModel:
             if parameter.requires_grad:
                 raise ModelChanged(name, "was unfrozen after the model was built", "Make it trainable in Task.model")
 
-    def _load_buffer(self, slot: TensorSlot, name: str, value: Tensor) -> None:
-        """Copy into the original buffer, since a reassigned one may be a view of another tensor."""
+    def _replace_buffer(self, slot: TensorSlot, name: str, value: Tensor) -> None:
+        """Load extra state, or a buffer of another shape or dtype."""
         if slot.key == EXTRA:
             slot.put(copy_to_device(value, self._device))
             return
         own = self._own[name]
         slot.put(own)
-        if _get_shape_and_dtype(own) == _get_shape_and_dtype(value):
-            own.detach().copy_(pin_for(value, own.device), non_blocking=not own.is_cpu)
-        elif not self._try_load_buffer(slot, name, value):
+        if not self._try_load_buffer(slot, name, value):
             raise WeightsMismatch(BUFFER + name, _describe_tensor(own), _describe_tensor(value))
-        else:
-            self._own[name] = _get_buffer(slot)
+        self._own[name] = _get_buffer(slot)
 
     def _require_unaliased(self, slot: TensorSlot, buffer: Tensor) -> None:
         """Reject a buffer that is a view of a parameter, since optimizer steps would modify it."""

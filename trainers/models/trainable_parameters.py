@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-from ripieno.trainers.tensors.checksums import find_first_difference, sum_bits
+from ripieno.trainers.tensors.checksums import find_first_difference, sum_bits, view_words
 from ripieno.trainers.tensors.device_transfer import Scalar, pin_for
 from ripieno.trainers.tensors.safetensors_encoding import find_first_mismatch
 
@@ -36,12 +36,13 @@ class TrainedParameters:
         self._sums: Tensor | None = None  # checksums of the loaded values, unless they can be compared directly
         self._set_storages([parameter.detach() for parameter in parameters])
 
-    def load(self, flat: Tensor, version: object = None) -> None:
+    def load(self, flat: Tensor, version: object = None, sums: Tensor | None = None) -> None:
         """Give the parameters the values of `flat` [P].
 
         Args:
             version: If given, `flat` is on the device, and the parameters become views of it where possible. Pass
                 another object whenever `flat` was updated.
+            sums: With `version`, the `sum_bits` of the parameters in `flat`, if they are known.
         """
         if version is None:
             self.unshare()
@@ -59,7 +60,8 @@ class TrainedParameters:
                     sources.append(part.view(storage.shape) if row is None else part)
             torch._foreach_copy_(into, sources, non_blocking=self._device.type != "cpu")
         if version is None or version is not self._version:  # else a modification of `flat` would become the reference
-            self._sums = None if self._device.type == "cpu" and not self._views else sum_bits(self.flatten())
+            is_comparable = self._device.type == "cpu" and not self._views
+            self._sums = None if is_comparable else self._sum_bits() if sums is None else sums
         self._version = version
 
     def align(self, flat: Tensor) -> Tensor:
@@ -91,7 +93,7 @@ class TrainedParameters:
     def find_modified(self, flat: Tensor) -> Scalar:
         """Return the index of the first parameter that was modified since `load(flat)`, or -1."""
         if self._sums is not None:
-            return find_first_difference(sum_bits(self.flatten()), self._sums)
+            return find_first_difference(self._sum_bits(), self._sums)
         number = find_first_mismatch(self.flatten(), flat.cpu())
         return -1 if number is None else number
 
@@ -103,6 +105,10 @@ class TrainedParameters:
             if parameter.data_ptr() != address and (parameter.shape, parameter.dtype) != (storage.shape, storage.dtype):
                 return number
         return None
+
+    def _sum_bits(self) -> Tensor:
+        rows = zip(self.flatten(), self._rows, self._words, strict=True)
+        return sum_bits(words if row is home and words is not None else row for row, home, words in rows)
 
     def _share(self, flat: Tensor) -> None:
         parts = flat.split_with_sizes(self._sizes)
@@ -118,6 +124,7 @@ class TrainedParameters:
             parameter.data = storage
         self.storages, self._addresses = storages, [storage.data_ptr() for storage in storages]
         self._rows = [storage.view(-1) if storage.is_contiguous() else None for storage in storages]
+        self._words = [None if row is None else view_words(row) for row in self._rows]
 
     def _copy_storages(self, indices: set[int]) -> list[Tensor]:
         return [

@@ -22,9 +22,8 @@ from ripieno.trainers.operations.flat_weight_update import update_flat_weights
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.operations.optimizer_step import AggregateParams, average_weights
 from ripieno.trainers.optimizing.functional_optimizer import Stepper
-from ripieno.trainers.tensors.checksums import sum_bits
 from ripieno.trainers.tensors.deterministic_sums import CHUNK, DEVICE_CHUNK, squared_norm
-from ripieno.trainers.tensors.device_transfer import Scalar, copy_to_host, pin_for, read_scalars
+from ripieno.trainers.tensors.device_transfer import Scalar, copy_to_device, copy_to_host, read_scalars
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import (
@@ -32,8 +31,8 @@ from ripieno.trainers.weights.flat_parameter_layout import (
     PARAMETERS,
     ParameterSlice,
     select_frozen_overrides,
-    select_mutable,
 )
+from ripieno.trainers.weights.weight_checksums import WeightChecksums
 
 WEIGHTS, STATE = "resident_weights", "resident_state"
 """The outputs that represent a replica: its weights, and its other parts."""
@@ -44,7 +43,6 @@ CUTS = "cuts"
 SUMMED = ("change_norm2", "step_norm2", "step_dot_gradient")
 SHARD = "shard."
 PREVIOUS = "previous"
-CHECKSUM_BITS = 52  # a metric is a float64
 
 
 class StepParams(AggregateParams, frozen=True, kw_only=True):
@@ -70,10 +68,12 @@ class Replica:
     Attributes:
         parts: "weights", "optimizer" and, with weight averaging, "average" and "kept.<n>". Only "weights" has the
             frozen parameters; see `get_part`.
+        checksums: Of "weights". A forward pass shares them.
     """
 
     def __init__(self, parts: Mapping[str, Tensors]) -> None:
         self.parts = {"optimizer": {}, **parts}
+        self.checksums = WeightChecksums()
         self._previous: dict[str, Tensor] = {}  # this member's slice of the last mean gradient and the last update
         self._previous_slice = slice(0)
         self._unread: Mapping[str, Scalar] = {"copied": 1.0}  # of the last step, for `measure`
@@ -146,15 +146,20 @@ class Replica:
 
     def checksum(self) -> Tensor:
         """Return a checksum of the weights on their device, which a flipped bit changes. Cost: 0.1 ms a million."""
-        return sum_bits(select_mutable(self.weights).values()).sum().remainder(2**CHECKSUM_BITS - 1)
+        return self.checksums.sum_weights(self.weights)
 
-    def measure(self, gradient: Tensor) -> dict[str, Scalar]:
+    def measure(self, gradient: Tensor, *, has_pass: bool = False) -> dict[str, Scalar]:
         """Start the metrics of the next step along this mean gradient, so that the step need not wait for the device.
 
         What exists only after a step is reported one step late: `checksum` is that of the current weights, and the
         effective learning rate is the last step's. `copied` marks a replica that has not been stepped here.
+
+        Args:
+            gradient: The mean.
+            has_pass: The step counts a pass of this member, so the checksums from before that pass are ready.
         """
-        return {**self._measure_gradient(gradient), **self._unread, "checksum": self.checksum()}
+        checksum = self.checksums.sum_weights(self.weights, may_reuse=has_pass)
+        return {**self._measure_gradient(gradient), **self._unread, "checksum": checksum}
 
     def step(self, mean: MeanGradient, request: StepParams, stepper: Stepper, context: Context) -> dict[str, float]:
         """Clip the mean gradient and take one optimizer step, in place. Overwrites `mean`.
@@ -177,11 +182,9 @@ class Replica:
         self._previous, self._previous_slice = {}, shard
         if request.keep_mean:
             self._previous = {"mean": mean.gradient[shard].clone(), "update": flat[shard].clone()}
-        buffers = {name: pin_for(buffer, flat.device) for name, buffer in mean.buffers.items()}
-        weights = {
-            **self.weights,
-            **{n: tensor.to(flat.device, non_blocking=not flat.is_cpu) for n, tensor in buffers.items()},
-        }
+        device = flat.device
+        moved = {name: copy_to_device(new, device) for name, new in mean.buffers.items() if new.device != device}
+        weights = {**self.weights, **mean.buffers, **moved}
         state, options, hook_metrics = update_flat_weights(
             weights,
             mean.gradient,
@@ -193,7 +196,7 @@ class Replica:
             resident=True,
             whole_norm2=request.mean_norm2,
         )
-        trained = strip_frozen(weights)
+        trained = weights if request.ema is None and request.lawa is None else strip_frozen(weights)
         self.parts |= {"weights": weights, **average_weights(request, self.parts, trained, state, context)}
         if request.lawa is not None:
             versions = [*map(self.parts.pop, request.lawa), {name: tensor.clone() for name, tensor in trained.items()}]

@@ -8,6 +8,7 @@ from functools import partial
 from math import isfinite
 
 from torch import Tensor
+from torch.utils.hooks import RemovableHandle
 
 from ripieno.trainers.devices import Stopwatch
 from ripieno.trainers.errors import Interrupted, OverlapUnsafe
@@ -27,6 +28,7 @@ from ripieno.trainers.training.training_step import (
     TrainingStep,
 )
 from ripieno.trainers.training.worker_context import Context
+from ripieno.trainers.weights.weight_checksums import WeightChecksums
 
 
 def stream_gradient(
@@ -36,6 +38,7 @@ def stream_gradient(
     gradient: LocalGradient,
     announce: Callable[[Mapping[str, float]], None] | None = None,
     between_parameters: Callable[[], object] = lambda: None,
+    checksums: WeightChecksums | None = None,
 ) -> dict[str, float]:
     """Compute the gradient of one block of data into `gradient`.
 
@@ -49,6 +52,7 @@ def stream_gradient(
             parameter's gradient is published as soon as it is final. None, or float16, whose pass may have to be
             repeated at a smaller loss scale: everything is published at the end.
         between_parameters: Called before each such publication.
+        checksums: The replica's, which the check for modified weights then shares.
     Returns:
         The metrics of the kind "gradient". On an accelerator, a gradient that was announced has no norm2 yet, and is
         checked by `LocalGradient.verify`.
@@ -77,7 +81,7 @@ def stream_gradient(
         gradient.metrics = {"norm2": values["norm2"], **({"backward_s": stopwatch.read_s()} if stopwatch else {})}
 
     step.before_last = before_last_backward if announce is not None and step.precision != "float16" else None
-    model.load(weights, share=True)
+    model.load(weights, share=True, sums=checksums.sum_parameters(weights, model.layout) if checksums else None)
     rewards = select_subnet(request.subnet, model, context)
     with request.get_rng_context(context).randomness(), ExitStack() as hooks:
         result = step.compute_gradient(indices)
@@ -107,8 +111,10 @@ class _Publisher:
 
     def register_hooks(self, hooks: ExitStack, divisor: float) -> None:
         """Publish the gradients, divided by `divisor`, until `hooks` is closed."""
+        handles: list[RemovableHandle] = []
+        hooks.callback(_remove_hooks, handles)
         for number, parameter in self._model.trained.items():
-            hooks.callback(parameter.register_post_accumulate_grad_hook(partial(self._publish, number, divisor)).remove)
+            handles.append(parameter.register_post_accumulate_grad_hook(partial(self._publish, number, divisor)))
 
     def require_unchanged(self, final: Sequence[Tensor | None]) -> None:
         """Raise OverlapUnsafe unless the published gradients are the `final` ones."""
@@ -123,6 +129,11 @@ class _Publisher:
         if number not in self._published and (tensor := parameter.grad) is not None:
             self._published[number] = tensor, tensor._version + (divisor != 1)
             self._gradient.publish(number, tensor if divisor == 1 else tensor / divisor)
+
+
+def _remove_hooks(handles: Sequence[RemovableHandle]) -> None:
+    for handle in handles:
+        handle.remove()
 
 
 def _measure(model: FlatModel, weights: Tensors, *, rough: bool) -> dict[str, Scalar]:

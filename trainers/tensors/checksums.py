@@ -10,6 +10,8 @@ from torch import Tensor
 from ripieno.trainers.tensors.device_transfer import Scalar
 from ripieno.trainers.tensors.safetensors_encoding import same_bits
 
+JOINED_BYTES = 1 << 14
+
 
 def sum_bits(tensors: Iterable[Tensor]) -> Tensor:
     """Return a checksum of each tensor, int64 [tensors]: the wrapping sum of its 8-byte words and remaining bytes.
@@ -18,8 +20,28 @@ def sum_bits(tensors: Iterable[Tensor]) -> Tensor:
 
     Cost: 0.1 ms per million float32 elements on the CPU, plus 5 µs per tensor.
     """
-    sums = [_sum_words(tensor) for tensor in tensors]
+    sums = [tensor.sum() if tensor.dtype is torch.int64 else _sum_words(tensor) for tensor in tensors]
     return torch.stack(sums) if sums else torch.empty(0, dtype=torch.int64)
+
+
+def sum_all_bits(tensors: Iterable[Tensor]) -> Tensor:
+    """Return the wrapping sum of `sum_bits`. Small tensors are joined first, which takes few operators for many."""
+    joinable: dict[tuple[torch.dtype, bool], list[Tensor]] = {}
+    others = []
+    for tensor in tensors:
+        if tensor.nbytes % 8 or tensor.nbytes > JOINED_BYTES:
+            others.append(tensor)
+        else:
+            rank = tensor.dim()
+            joinable.setdefault((tensor.dtype, rank > 0), []).append(tensor.reshape(-1) if rank > 1 else tensor)
+    joined = [torch.cat(parts) if has_axis else torch.stack(parts) for (_, has_axis), parts in joinable.items()]
+    return sum_bits([*others, *joined]).sum()
+
+
+def view_words(flat: Tensor) -> Tensor:
+    """Return a view of a contiguous vector, for which `sum_bits` gives the same result sooner; or else the vector."""
+    is_whole = flat.nbytes and not (flat.nbytes % 8 or flat.storage_offset() * flat.element_size() % 8)
+    return flat.view(torch.int64) if is_whole and flat.stride() == (1,) else flat
 
 
 def find_first_difference(sums: Tensor, expected: Tensor) -> Scalar:

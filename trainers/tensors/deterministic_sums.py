@@ -66,7 +66,10 @@ def add_to(total: Tensor, flat: Tensor, factor: float) -> None:
 def _sum_into(total: Tensor, flats: Sequence[Tensor], factors: Sequence[float], first: int, last: int) -> None:
     """Compute the weighted sum for elements `first` to `last`."""
     if total.is_cpu and _is_exact_mean(total, flats, factors):
-        return _average_into(total.numpy(), [flat.numpy() for flat in flats], factors[0], first, last)
+        arrays = [flat.numpy() for flat in flats]
+        if len(arrays) == 2:
+            first = _average_pair_into(total.numpy(), arrays, first, last)
+        return _average_into(total.numpy(), arrays, factors[0], first, last)
     chunk = SUM_CHUNK if total.is_cpu else DEVICE_CHUNK
     scratch = [total.new_empty(min(chunk, last - first), dtype=torch.float64) for _ in range(3)]
     for start in range(first, last, chunk):
@@ -89,6 +92,23 @@ def _is_exact_mean(total: Tensor, flats: Sequence[Tensor], factors: Sequence[flo
     """Return True for 2 to BLOCK float32 tensors with one factor that is a power of two, as with equal batches."""
     plain = all((t.dtype, t.shape, t.requires_grad) == (torch.float32, total.shape, False) for t in (total, *flats))
     return plain and 1 < len(flats) <= BLOCK and set(factors) == {1 / len(flats)} and len(flats).bit_count() == 1
+
+
+def _average_pair_into(total: Any, flats: Sequence[Any], first: int, last: int) -> int:
+    """Average two arrays in float32, up to the first chunk whose sum overflows. Return where that chunk starts.
+
+    The bits are those of the float64 sum: it is wide enough that rounding it again equals rounding once, and halving
+    rounds only where the float32 sum is exact.
+    """
+    with np.errstate(all="ignore", over="raise"):
+        for start in range(first, last, CHUNK):
+            end = min(start + CHUNK, last)
+            try:
+                pair = np.add(flats[0][start:end], flats[1][start:end], out=total[start:end])
+            except FloatingPointError:
+                return start
+            pair *= 0.5
+    return last
 
 
 def _average_into(total: Any, flats: Sequence[Any], factor: float, first: int, last: int) -> None:
@@ -132,9 +152,15 @@ def squared_norm(flat: Tensor, *, rough: bool = False) -> float:
 
 
 def sum_squares(tensors: Sequence[Tensor], *, rough: bool = False) -> Scalar:
-    """Return the sum of the tensors' squared norms, without waiting for their device."""
+    """Return the sum of the tensors' squared norms, without waiting for their device. See `squared_norm`."""
+    if rough and tensors and tensors[0].is_cpu and tensors[0].dtype is torch.float32:
+        small = [tensor for tensor in tensors if tensor.numel() <= 2 * ROUGH_ROW]
+        large = [tensor.reshape(-1) for tensor in tensors if tensor.numel() > 2 * ROUGH_ROW]
+        norm2 = sum(map(_sum_squares_roughly, [*large, torch.stack(torch._foreach_norm(small))] if small else large))
+        if MIN_ROUGH_NORM2 < norm2 < inf:
+            return norm2
     if not tensors or tensors[0].is_cpu:
-        return sum(squared_norm(tensor.reshape(-1), rough=rough) for tensor in tensors)
+        return sum(squared_norm(tensor.reshape(-1)) for tensor in tensors)
     chunks = [chunk for tensor in tensors for chunk in tensor.reshape(-1).split(DEVICE_CHUNK)]
     return torch.stack(torch._foreach_norm(chunks, 2, dtype=torch.float64)).square().sum()
 

@@ -13,11 +13,11 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from ripieno.trainers import Context, Weighted, fingerprint, run_kind
-from ripieno.trainers.errors import ExchangeAborted, OverlapUnsafe
+from ripieno.trainers.errors import ExchangeAborted, ModelChanged, OverlapUnsafe
 from ripieno.trainers.gradient_exchange import gradient_buckets, process_group
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.gradient_averaging import average
-from ripieno.trainers.gradient_exchange.gradient_buckets import plan_buckets
+from ripieno.trainers.gradient_exchange.gradient_buckets import plan_buckets, split_into_tiles
 from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.gradient_exchange.rendezvous import GatheredStore, Mailbox, RelayedStore, find_unreachable
 from ripieno.trainers.operations.all_reduce_replica import Replica, StepParams, export
@@ -118,7 +118,17 @@ def test_the_integer_mean_is_the_float64_mean_up_to_rounding(dtype, magnitude, e
     assert (found - expected).norm() <= error * expected.norm()
 
 
-def test_the_mean_matches_its_formula_and_does_not_modify_the_gradients():
+@pytest.mark.parametrize("capacity", [0, 1 << 21])
+def test_tiles_leave_a_bucket_as_it_is_sent_by_an_accelerator_or_an_earlier_release(capacity):
+    gradients = torch.arange(sum(SIZES), dtype=torch.float32).split(SIZES)
+    for bucket in plan_buckets(SIZES, capacity):
+        tiles = [tile.pack(gradients, torch.float32, CPU) for tile in split_into_tiles(bucket)]
+        assert torch.equal(torch.cat(tiles), bucket.pack(gradients, torch.float32, CPU))
+
+
+@pytest.mark.parametrize("smallest", [1 << 18, 1 << 21])  # large parameters have buckets of their own, or only tiles
+def test_the_mean_matches_its_formula_and_does_not_modify_the_gradients(smallest, monkeypatch):
+    monkeypatch.setattr(gradient_buckets, "SMALLEST", smallest)
     layout, weights = make_layout()
     values = draw_gradients(weights, 2)
     values[1]["unused"] = torch.tensor([1])
@@ -195,6 +205,76 @@ def test_a_bfloat16_exchange_is_inexact_but_equal_on_all_members():
     first, *others = on_members(3, lambda group: mean_of(layout, weights, values, [group.rank], group, "bfloat16"))
     assert all(same_bits(first.gradient, other.gradient) for other in others)
     assert 0 < (first.gradient - expected).norm() < 1e-2 * expected.norm()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
+@pytest.mark.parametrize("holders", [[[0], [1]], [[], [0, 1]], [[1], [], [0]]])
+def test_a_float32_exchange_adds_the_weighted_gradients_as_ddp_does(holders, dtype):
+    layout, weights = make_layout(dtype)
+    values = draw_gradients(weights, 2)
+    first, second = (value["parameters"].to(torch.promote_types(dtype, torch.float32)) for value in values)
+    expected = (first * (1 / 3) + second * (2 / 3)).to(dtype)
+    means = on_members(len(holders), lambda g: mean_of(layout, weights, values, holders[g.rank], g, "float32").gradient)
+    assert all(same_bits(means[0], mean) for mean in means)
+    if max(map(len, holders)) == 1:
+        assert torch.equal(means[0], expected)
+    torch.testing.assert_close(means[0], expected)
+
+
+def sum_words(weights):
+    """The checksum as the journals of earlier releases have it."""
+    contents = [tensor.reshape(-1).view(torch.uint8).numpy().tobytes() for tensor in weights.values()]
+    words = np.frombuffer(b"".join(data + bytes(-len(data) % 8) for data in contents), np.int64)
+    return int(words.sum()) % (2**52 - 1)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("sizes", [(256, 64, 7), (3, 256, 8), (8, 0, 4)])
+def test_a_checksum_has_one_value_whether_or_not_a_pass_shares_it(sizes, dtype):
+    module = nn.ParameterList(nn.Parameter(torch.randn(size).to(dtype)) for size in sizes)
+    buffers = [torch.randn(4), torch.randn(3), torch.randn(2, 3), torch.randn(10_000), torch.tensor(-5), torch.empty(0)]
+    for number, buffer in enumerate([*buffers, torch.tensor(0.5), torch.ones(8, dtype=torch.bool)]):
+        module.register_buffer(f"buffer{number}", buffer)
+    layout = Layout.from_module(module)
+    replica = Replica.load({"weights": layout.flatten_state(module.state_dict())}, CPU)
+    assert int(replica.checksum()) == sum_words(replica.weights)
+    replica.checksums.sum_parameters(replica.weights, layout)
+    assert int(replica.checksums.sum_weights(replica.weights, may_reuse=True)) == sum_words(replica.weights)
+    replica.weights["parameters"][5] += 1  # the check before a save must not trust earlier sums
+    assert int(replica.checksum()) == sum_words(replica.weights)
+
+
+class ClampedLater(Digits):
+    """Modifies one weight behind autograd's back, once `name` is set."""
+
+    name = ""
+
+    def loss(self, model, batch):
+        if self.name:
+            model.get_parameter(self.name).data.view(-1)[-1] = 0.25
+        return super().loss(model, batch)
+
+
+@pytest.mark.parametrize("name", ["0.weight", "0.bias", "2.bias"])
+def test_a_pass_that_shares_the_checksums_is_found_to_modify_a_parameter_in_any_step(name):
+    context, optimizer = Context(ClampedLater(), 3), {"name": "sgd", "lr": 0.1}
+    replica = Replica.load(run_kind("init", {}, {"model": {}, "optimizer": optimizer}, context)[0], CPU)
+    layout, request = context.model({}).layout, msgspec.convert(gradient_params(), GradientParams)
+    step = {"gradients": [0], "samples": [30], "optimizer": optimizer, "model": {}, "keep_mean": False}
+
+    def take_step():
+        gradient = LocalGradient(len(layout.pieces))
+        stream_gradient(request, replica.weights, context, gradient, checksums=replica.checksums)
+        mean = average(layout, replica.weights, {0: gradient}, [1.0], [1.0], Group(CPU))
+        return replica.step(mean, msgspec.convert(step, StepParams), context.stepper({}, optimizer), context)
+
+    for _ in range(3):
+        assert take_step()["checksum"] == sum_words(replica.weights)
+    context.task.name = name
+    for _ in range(2):
+        with pytest.raises(ModelChanged, match=name):
+            take_step()
+        replica.checksum()
 
 
 def test_a_replica_reaches_a_peer_unchanged():
