@@ -345,3 +345,6 @@ keeps_padding_rows = _since(6)
 
 confirms_objectives = _since(6)
 """A function's or command's search follows `search.confirm`, which is off by default. Before, it stored a Task's."""
+
+allows_rough_mean_norm = _since(6)
+"""The aggregator's norm of the mean gradient may be less precise too, where it does not affect a step's size."""

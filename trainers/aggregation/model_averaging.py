@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from ripieno.trainers.errors import WeightsMismatch
-from ripieno.trainers.tensors.deterministic_sums import CHUNK, weighted_mean
+from ripieno.trainers.tensors.deterministic_sums import CHUNK, SUM_CHUNK, weighted_mean
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.weights.flat_parameter_layout import BUFFER, PARAMETERS
 
@@ -29,6 +29,22 @@ def add_mean_buffers(parameters: Tensor, values: Sequence[Tensors], samples: Seq
     names = [name for name in values[0] if name.startswith(BUFFER)]
     buffers = {name: average_buffer(name, [value[name] for value in values], samples) for name in names}
     return {PARAMETERS: parameters, **buffers}
+
+
+def average_buffers_into(out: Tensors, values: Sequence[Tensors], samples: Sequence[float]) -> None:
+    """Write each buffer's `average_buffer` into `out`. Small ones are averaged together. Raises WeightsMismatch."""
+    small: dict[torch.dtype, list[str]] = {}
+    for name, into in out.items():
+        tensors = [value[name] for value in values]
+        if into.is_floating_point() and into.dim() == 1 and into.numel() <= SUM_CHUNK:
+            _require_same_shape(name, tensors)
+            small.setdefault(into.dtype, []).append(name)
+        else:
+            average_buffer(name, tensors, samples, into)
+    for names in small.values():
+        mean = weighted_mean([torch.cat([value[name] for name in names]) for value in values], samples)
+        targets = [out[name] for name in names]
+        torch._foreach_copy_(targets, mean.split_with_sizes([target.numel() for target in targets]))
 
 
 def reduce_elementwise(values: Sequence[Tensors], middle: Callable[[Tensor], Tensor]) -> dict[str, Tensor]:

@@ -8,7 +8,7 @@ import msgspec
 import torch
 from torch import Tensor
 
-from ripieno.trainers.aggregation.model_averaging import average_buffer
+from ripieno.trainers.aggregation.model_averaging import average_buffers_into
 from ripieno.trainers.hooks.sparsity_masks import mask_average, strip_unmasked_average, update_masked_ema
 from ripieno.trainers.operations.flat_weight_update import UpdateParams, update_flat_weights
 from ripieno.trainers.operations.operation_interface import Json, Outputs
@@ -38,6 +38,7 @@ class AggregateParams(UpdateParams, frozen=True, kw_only=True):
         ema: Decay of the weights' exponential moving average, or None.
         lawa: Names of the inputs to average with the new weights, or None.
         coast: Also output "coasted".
+        rough_norm: The metric norm2 does not affect a step's size; see `squared_norm`.
     """
 
     gradients: list[int]
@@ -48,6 +49,7 @@ class AggregateParams(UpdateParams, frozen=True, kw_only=True):
     ema: float | None = None
     lawa: list[str] | None = None
     coast: bool = False
+    rough_norm: bool = False
 
     @property
     def loss_weights(self) -> list[float]:
@@ -84,7 +86,7 @@ def aggregate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
     mean, new, unused = _average_gradients(request, inputs, context)
     kept = {"mean": mean} if request.keep_mean else {}
     gradient = mean[PARAMETERS]
-    metrics = {"norm2": squared_norm(gradient), **_compute_step_metrics(inputs, gradient)}
+    metrics = {"norm2": squared_norm(gradient, rough=request.rough_norm), **_compute_step_metrics(inputs, gradient)}
     stepper = context.stepper(request.model, request.optimizer)
     if inputs["optimizer"] and not stepper.has_had_state:  # only the first state was in private memory
         stepper.has_had_state = True
@@ -119,8 +121,7 @@ def _average_gradients(
     copy_flat(weights[PARAMETERS], new[PARAMETERS])
     for name, tensor in select_frozen(weights).items():
         new[name].copy_(tensor)
-    for name in names:
-        average_buffer(name, [value[name] for value in gradients], samples, new[name])
+    average_buffers_into({name: new[name] for name in names}, gradients, samples)
     unused = frozenset.intersection(*(frozenset(g[UNUSED].tolist() if UNUSED in g else ()) for g in gradients))
     return output or {PARAMETERS: mean}, new, unused
 

@@ -165,6 +165,8 @@ def request_aggregate(settings: SyncTrainingSettings, state: State, lawa: bool) 
     }
     if is_rate_due(state, settings):
         params["measure_rate"] = True
+    if settings.rough_norms and behaviors.allows_rough_mean_norm(settings.behavior):
+        params["rough_norm"] = True
     if any(gradient.weight != gradient.samples for gradient in state.gradients):
         params["weights"] = [gradient.weight for gradient in state.gradients]
     if settings.compression is not None:

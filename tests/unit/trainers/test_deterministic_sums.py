@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from fractions import Fraction
+from math import isnan
 
 import pytest
 import torch
@@ -10,11 +11,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
+from ripieno.trainers.aggregation.model_averaging import average_buffer, average_buffers_into
 from ripieno.trainers.tensors.deterministic_sums import (
     CHUNK,
     squared_distance,
     squared_norm,
     step_statistics,
+    sum_squares,
     weighted_mean,
 )
 
@@ -47,6 +50,41 @@ def test_the_mean_is_the_exact_one_rounded_to_the_dtype(pairs: list[tuple[float,
     largest = max(abs(number) for number, _ in pairs)
     half_spacing = max(abs(exact) * Fraction(2) ** -24, Fraction(2) ** -150)  # of float32, subnormal numbers included
     assert abs(Fraction(mean.item()) - exact) <= half_spacing + Fraction(largest) * Fraction(1e-13)
+
+
+@pytest.mark.parametrize("exponents", [(0, 4), (0, 254), (100, 140), (252, 255)])
+def test_the_float32_mean_of_a_pair_has_the_bits_of_the_float64_one(exponents):
+    """The ranges are subnormal, wide, ordinary, and so high that sums overflow after the first chunk."""
+    generator = torch.Generator().manual_seed(0)
+    bits = torch.randint(exponents[0] << 23, exponents[1] << 23, (2, 2 * CHUNK + 3), generator=generator)
+    pair = bits.int().view(torch.float32) * (torch.randint(2, bits.shape, generator=generator) * 2 - 1)
+    pair[:, :CHUNK].clamp_(-1e38, 1e38)
+    pair[:, :2] = torch.tensor([[-0.0, torch.inf], [-0.0, 1.0]])
+    expected = (pair[0].double() * 0.5 + pair[1].double() * 0.5).float()
+    assert torch.equal(weighted_mean(list(pair), [8, 8]).view(torch.int32), expected.view(torch.int32))
+
+
+@pytest.mark.parametrize("magnitude", [1.0, 1e-30, 1e30])
+def test_the_rough_sum_of_many_tensors_squares_has_five_digits(magnitude):
+    tensors = [normal(size, size) * magnitude for size in [0, 20_000, *SIZES]]
+    expected = sum(float(tensor.double().square().sum()) for tensor in tensors)
+    assert sum_squares(tensors, rough=True) == pytest.approx(expected, rel=1e-5, abs=0)
+    tensors[2][0] = torch.nan
+    assert isnan(sum_squares(tensors, rough=True))
+
+
+@pytest.mark.parametrize("samples", [[4], [4, 4], [1, 2, 4]])
+def test_buffers_that_are_averaged_together_have_the_bits_of_separate_ones(samples):
+    def draw(seed):
+        half = normal(7, seed, torch.bfloat16)
+        floats = {f"float{size}": normal(size, seed + size) for size in (0, 1, 5, CHUNK)}
+        return {**floats, "half": half, "matrix": normal(6, seed).view(2, 3), "count": torch.tensor(seed + 1)}
+
+    values = [draw(seed) for seed in range(len(samples))]
+    out = {name: torch.empty_like(tensor) for name, tensor in values[0].items()}
+    average_buffers_into(out, values, samples)
+    for name, mean in out.items():
+        assert torch.equal(mean, average_buffer(name, [value[name] for value in values], samples))
 
 
 @pytest.mark.parametrize("count", [2, 16, 17, 40])
