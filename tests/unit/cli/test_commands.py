@@ -227,6 +227,12 @@ finally:
 
 
 @pytest.mark.slow
+def test_a_trainings_statistics_are_kept_without_matplotlib() -> None:
+    program = "import sys, ripieno.orchestrator.html_report.chart_data; sys.exit('matplotlib' in sys.modules)"
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
+
+
+@pytest.mark.slow
 def test_decisions_are_replayed_and_shown_without_torch() -> None:
     program = (
         "import sys, ripieno.orchestrator.cli.foreground_run, ripieno.orchestrator.replay.journal_replay; "

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pyarrow as pa
-from matplotlib.figure import Figure
 from torch import Tensor, arange, linspace, tensor
 
 from ripieno.orchestrator.core.event_and_action_types import Row
@@ -160,6 +159,8 @@ def draw_histogram(histogram: Tensor, labels: Tensor, file: Path, *, names: Sequ
 
     With more than `MAX_BARS` clients, plot that many, evenly spaced by dataset size.
     """
+    from matplotlib.figure import Figure  # imported late: every training imports this module before its first step
+
     clients, classes = histogram.shape
     shown = arange(clients)
     if clients > MAX_BARS:
