@@ -98,6 +98,7 @@ METHODS: Mapping[str, Method] = {
     "krum": Method({"name": "krum", "keep": 3}),
     "server_steps": Method({"name": "server_steps"}),
     "fine_tuning": Method({"name": "fine_tuning"}),
+    "fedlaw_paper": Method({"name": "fedlaw_paper"}),
     "fedlaw": Method({"name": "fedlaw"}),
     "fedlaw, guard: false": Method({"name": "fedlaw", "lr": 0.005, "guard": False}),
     "fedlaw, learn: lambda": Method({"name": "fedlaw", "guard": False, "learn": "lambda"}),
@@ -144,6 +145,7 @@ class Setting:
             epochs=case.epochs,
             alpha=case.alpha,
             proxy_samples=200,
+            proxy_balanced=method.rule["name"] == "fedlaw_paper",  # as in a run
             task=Fashion(self.size.samples),
             model={},
             server_optimizer=method.server_optimizer,
