@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -62,19 +62,40 @@ def train(
     frozen_head: bool = False,
     network: Network = model,
 ) -> Weights:
-    """Train with Adam, in a data order given by the seed."""
+    """Return the last weights of `train_epochs`."""
+    *_, weights = train_epochs(start, data, epochs=epochs, lr=lr, seed=seed, frozen_head=frozen_head, network=network)
+    return weights
+
+
+def train_epochs(
+    start: Weights,
+    data: Data,
+    *,
+    epochs: int,
+    lr: float,
+    seed: int,
+    frozen_head: bool = False,
+    network: Network = model,
+    decays: bool = False,
+) -> Iterator[Weights]:
+    """Train with Adam, in a data order given by the seed, and yield the weights after each epoch.
+
+    With `decays`, the learning rate falls linearly from epoch to epoch.
+    """
     module = network(0)
     module.load_state_dict(start)
     if frozen_head:
         module[-1].requires_grad_(False)
     optimizer = torch.optim.Adam([p for p in module.parameters() if p.requires_grad], lr=lr)
     generator = torch.Generator().manual_seed(seed)
-    for _ in range(epochs):
+    for epoch in range(epochs):
+        if decays:
+            optimizer.param_groups[0]["lr"] = lr * (1 - epoch / epochs)
         for indices in torch.split(torch.randperm(len(data.labels), generator=generator), BATCH):
             optimizer.zero_grad()
             cross_entropy(module(data.images[indices]), data.labels[indices]).backward()
             optimizer.step()
-    return get_state(module)
+        yield get_state(module)
 
 
 def accuracy(weights: Weights, data: Data, network: Network = model) -> float:

@@ -3,6 +3,8 @@
 The tasks are Fashion-MNIST rotated, inverted, with noise, and restricted to half of its classes. The merges are all
 four MLPs, each pair of MLPs, all four CNNs with BatchNorm, and two independently trained models of one task for each
 network. alpha is chosen on validation data, and accuracy is measured on test data.
+
+`--part training` instead compares merges with the training of one model.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from statistics import fmean, stdev
 from typing import Any
 
 from benchmarks.harness import Report
+from benchmarks.merge_quality import one_training
 from benchmarks.merge_quality.fine_tuned_models import FineTunes, build_cnn, fine_tune_all, train_unrelated
 from benchmarks.merge_quality.image_tasks import FINE_TUNING, TASKS, Data, Network, Weights, accuracy, model
 from ripieno.trainers import make_deterministic
@@ -40,11 +43,16 @@ METHODS: Mapping[str, tuple[Mapping[str, Any], Sequence[float]]] = {
 APART: Mapping[str, tuple[Mapping[str, Any], Sequence[float]]] = {"uniform": ({}, ()), "git_re_basin": ({}, ())}
 
 
-def measure(*, quick: bool) -> Report:
+def measure(*, quick: bool, part: str = "") -> Report:
     """Measure the mean accuracy over tasks, absolute and relative to each task's own fine-tune."""
+    if part not in ("", one_training.PART):
+        raise ValueError(f"--part must be {one_training.PART}, but is {part!r}")
     make_deterministic(1)
     seeds = range(FIRST_SEED, FIRST_SEED + (QUICK_SEEDS if quick else SEEDS))
     report = Report("merge_quality", {"quick": quick, "seeds": len(seeds), "fine-tuned": dict(FINE_TUNING)})
+    if part:
+        report.rows += one_training.compare(seeds)
+        return report
     runs = [list(_merges(seed)) for seed in seeds]
     for number, first in enumerate(runs[0]):
         shares = [run[number]["share"] for run in runs]
