@@ -13,25 +13,32 @@ from statistics import median
 from timeit import repeat
 from typing import Any
 
-from benchmarks.harness import Report
-from benchmarks.stragglers import sleeping_task
+from benchmarks.harness import Report, describe_range
+from benchmarks.stragglers import crowded_ranks, crowded_task, sleeping_task
 from benchmarks.stragglers.cases import RANKS
 from benchmarks.stragglers.emulated_ranks import measure_rank
+from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options
 from ripieno.orchestrator.own_loop.balancing.rank_layout import Layout
 from ripieno.orchestrator.own_loop.balancing.step_division import describe_batch, divide_step
 from ripieno.orchestrator.strategies.balancing.speed_estimation import WINDOW, SpeedEstimate
+from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
+from ripieno.orchestrator.workers.ray_prestart import WORKER_MODULES, build_base_environment
 from ripieno.pass_planning.step_planning import deal_batches, plan_step
 
 ROOT = Path(__file__).parents[2]
-PARTS = ("delays", "tasks", "stall", "compute", "trl", "planning")
+PARTS = ("delays", "tasks", "stall", "compute", "backup", "trl", "planning")
 EMULATED_RANKS = (8, 32, 512, 4096)
 PLANNED_RANKS = 512
+QUORUM_WARM_UP_STEPS = 10
+"""Steps in which the default quorum times the workers."""
 
 
 def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Report:
     if part not in ("", *PARTS):
         raise ValueError(f"--part must be one of {', '.join(PARTS)}, but is {part!r}")
+    if part == "backup":
+        return _compare_backup_workers(quick=quick)
     seed = 1 if quick else 0
     steps = 4 if quick else 20
     runs = 1 if quick else 5
@@ -55,6 +62,26 @@ def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Repor
         report.rows += [
             measure_rank(ranks, seed, rebatch=rebatch) for ranks in EMULATED_RANKS for rebatch in (False, True)
         ]
+    return report
+
+
+def _compare_backup_workers(*, quick: bool) -> Report:
+    """Time a Task and DDP in turn, each with a rank that shares its core with busy processes."""
+    runs = 1 if quick else 3
+    window_s = 2.0 if quick else 6.0
+    server = ForkServer.new((*WORKER_MODULES, crowded_task.__name__), build_base_environment(1, get_hash_seed()))
+    turns = []
+    with server.acquire():
+        for _ in range(runs):
+            default = crowded_task.measure_task(server, QUORUM_WARM_UP_STEPS, window_s)
+            baselines = crowded_ranks.measure_ddp(server, window_s)
+            full = crowded_task.measure_task(server, crowded_ranks.WARM_UP_STEPS, window_s, quorum="full")
+            turns.append([{"system": "Task", **default}, {"system": "Task, `quorum: full`", **full}, *baselines])
+    report = Report("stragglers", {"quick": quick, "runs": runs, "window, s": window_s})
+    for rows in zip(*turns, strict=True):
+        speeds = describe_range("tokens/s", [row["tokens/s"] for row in rows])
+        gradients = median(row["gradients per step"] for row in rows)
+        report.rows.append({"system": rows[0]["system"], **speeds, "gradients per step": gradients})
     return report
 
 

@@ -24,10 +24,14 @@ OURS = "rebatch"
 PEER = "batch_rebalance"
 
 
-def connect_pinned() -> None:
+def pin_rank(rank: int) -> None:
     """Pin this rank before its threads start. A waiting rank would otherwise lend its core to the other."""
     cores = sorted(os.sched_getaffinity(0))
-    os.sched_setaffinity(0, {cores[int(os.environ["LOCAL_RANK"]) % len(cores)]})
+    os.sched_setaffinity(0, {cores[rank % len(cores)]})
+
+
+def connect_pinned() -> None:
+    pin_rank(int(os.environ["LOCAL_RANK"]))
     dist.init_process_group("gloo")
 
 
