@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
+from statistics import fmean
 from typing import NamedTuple
 
 from benchmarks.checks import RESULTS, Kind, Row, judge, load_stored_reports
-from benchmarks.limits import ACCUMULATED, EMPTY_TRIALS, LIMITS, LONG_TRIALS, SLOW_RANK
+from benchmarks.limits import EMPTY_TRIALS, LIMITS, LONG_TRIALS, SLOW_RANK
 
 
 class Headline(NamedTuple):
@@ -33,10 +35,9 @@ REBATCH = ("script", "rebatch", "plain")
 TUNE = ("system", "Ripieno", "Ray Tune")
 # fmt: off
 HEADLINES = (
-    Headline("Tokens/s on text of uneven length, with `rebatch`", "stragglers", "stragglers_compute", "tokens/s",
-             {"setting": ACCUMULATED}, REBATCH, "DDP"),
-    Headline("Tokens/s on such text with one slow rank", "stragglers", "stragglers_compute", "tokens/s",
-             {"setting": SLOW_RANK}, ("script", "rebatch", "batch_rebalance"), "transformers' `batch_rebalance`"),
+    Headline("Tokens/s with `rebatch`, on uneven text with one slow rank", "stragglers", "stragglers_compute",
+             "tokens/s", {"setting": SLOW_RANK}, ("script", "rebatch", "batch_rebalance"),
+             "transformers' `batch_rebalance`"),
     Headline("Tokens/s with equal lengths and ranks", "stragglers", "stragglers_compute", "tokens/s",
              {"setting": "equal lengths and ranks"}, REBATCH, "DDP"),
     Headline("Time lost to a worker killed every minute, %", "fault-tolerance", "goodput", "lost, %",
@@ -44,8 +45,6 @@ HEADLINES = (
     Headline("Mean completion time on 64 simulated GPUs if half of the jobs resume, h", "scheduling", "scheduler_team",
              "mean completion, h", {}, ("scheduler", "goodput", "fair share with reservations"),
              "fair share without preemption", {"resuming, %": 50}),
-    Headline("A Flower project, start to exit, s", "federated-simulation", "federated_simulation_project", "whole, s",
-             {}, ("system", "ripieno, Flower project", "Flower"), "Flower"),
     Headline("A Tune script with 1,000 empty trials, start to exit, s", "search", "search_throughput_tune", "whole, s",
              EMPTY_TRIALS, TUNE, "Ray Tune"),
     Headline("The same with 8 trials that sleep for 10 s", "search", "search_throughput_tune", "whole, s",
@@ -55,21 +54,64 @@ HEADLINES = (
 
 
 def list_headlines() -> list[list[str]]:
-    lines = [["Benchmark", "Ripieno", "Baseline"]]
+    lines = [["Benchmark", "Ripieno", "Baseline"], _compare_fedlaw(), _compare_autohas(), _compare_merging()]
     for headline in HEADLINES:
         key, own, baseline = headline.systems
-        ours = _format_range(headline, {key: own, **(headline.own_fields or {})})
-        theirs = _format_range(headline, {key: baseline})
-        link = f"[{headline.text}](docs/pages/benchmarks/{headline.page}.md)"
-        lines.append([link, ours, f"{theirs} with {headline.baseline}"])
+        own_fields = {**headline.fields, key: own, **(headline.own_fields or {})}
+        ours = _format_range(headline.result, headline.column, own_fields)
+        theirs = _format_range(headline.result, headline.column, {**headline.fields, key: baseline})
+        lines.append([_format_link(headline.text, headline.page), ours, f"{theirs} with {headline.baseline}"])
     return lines
 
 
-def _format_range(headline: Headline, system: Row) -> str:
-    rows = json.loads((RESULTS / f"{headline.result}.json").read_bytes())["rows"]
-    (row,) = (row for row in rows if {**headline.fields, **system}.items() <= row.items())
-    digits = 0 if row[headline.column] >= 100 else 1
-    return "{} ({} to {})".format(*(f"{row[headline.column + end]:,.{digits}f}" for end in ("", ": from", ": to")))
+def _compare_fedlaw() -> list[str]:
+    def format_mean(rule: str) -> str:
+        return _format_mean([row["accuracy %"] for row in _find_rows("fedlaw_*-*-*", {"rule": rule})])
+
+    text = "**FedLAW**, as the default variant `fedlaw_checked`: accuracy in twelve federations, %"
+    baseline = f"{format_mean('fine_tuning')} with FedAvg, fine-tuned on the server's data"
+    return [_format_link(text, "aggregation", "accuracy-by-rule"), format_mean("fedlaw"), baseline]
+
+
+def _compare_autohas() -> list[str]:
+    def format_mean(method: str) -> str:
+        rows = _find_rows("search_quality_transformers", {"method": method})
+        return _format_mean([accuracy for row in rows for accuracy in row["by seed"]])
+
+    text = "**AutoHAS**: accuracy of a ViT and a ResNet under a FLOPs limit, with `min_share: 0.8`, %"
+    baseline = f"{format_mean('uniformly scaled, trained twice as long')} with uniform scaling and no search"
+    return [_format_link(text, "search", "autohas-on-transformers-models"), format_mean("autohas, supernet"), baseline]
+
+
+def _compare_merging() -> list[str]:
+    def format_range(method: str) -> str:
+        return _format_range("merge_quality_training", "accuracy %", {"case": "one task", "method": method})
+
+    text = "**Merging** four fine-tunes with the default `greedy_soup`: accuracy, %"
+    baseline = f"{format_range('one training, decaying rate')} with one longer fine-tune"
+    return [_format_link(text, "merging", "against-one-training"), format_range("greedy_soup"), baseline]
+
+
+def _find_rows(results: str, fields: Row) -> list[Row]:
+    """Return the rows that have these fields, from the result files that match a glob pattern."""
+    rows = [row for file in sorted(RESULTS.glob(f"{results}.json")) for row in json.loads(file.read_bytes())["rows"]]
+    if found := [row for row in rows if fields.items() <= row.items()]:
+        return found
+    raise ValueError(f"no row in {RESULTS}/{results}.json has {fields}; measure that benchmark")
+
+
+def _format_link(text: str, page: str, section: str = "") -> str:
+    return f"[{text}](docs/pages/benchmarks/{page}.md{'#' if section else ''}{section})"
+
+
+def _format_mean(values: Sequence[float]) -> str:
+    return f"{fmean(values):.1f} ({min(values):.1f} to {max(values):.1f})"
+
+
+def _format_range(result: str, column: str, fields: Row) -> str:
+    (row,) = _find_rows(result, fields)
+    digits = 0 if row[column] >= 100 else 1
+    return "{} ({} to {})".format(*(f"{row[column + end]:,.{digits}f}" for end in ("", ": from", ": to")))
 
 
 def list_verdicts(kind: Kind) -> list[list[str]]:

@@ -546,6 +546,10 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "merge_quality", "merge_quality", {"Method": "method"},
         where=lambda row: "apart" not in row["tasks"], pivot=MERGED,
     ),
+    "merge_training": Table(
+        "merge_quality --part training", "merge_quality_training",
+        {"Case": "case", "Method": "method", "Accuracy, %": with_range("accuracy %")},
+    ),
     "merge_unrelated": Table(
         "merge_quality", "merge_quality", {"Method": "method"}, where=lambda row: "apart" in row["tasks"], pivot=MERGED,
     ),
