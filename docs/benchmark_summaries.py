@@ -54,7 +54,8 @@ HEADLINES = (
 
 
 def list_headlines() -> list[list[str]]:
-    lines = [["Benchmark", "Ripieno", "Baseline"], _compare_fedlaw(), _compare_autohas(), _compare_merging()]
+    lines = [["Benchmark", "Ripieno", "Baseline"]]
+    lines += [_compare_backup_workers(), _compare_fedlaw(), _compare_autohas(), _compare_merging()]
     for headline in HEADLINES:
         key, own, baseline = headline.systems
         own_fields = {**headline.fields, key: own, **(headline.own_fields or {})}
@@ -62,6 +63,15 @@ def list_headlines() -> list[list[str]]:
         theirs = _format_range(headline.result, headline.column, {**headline.fields, key: baseline})
         lines.append([_format_link(headline.text, headline.page), ours, f"{theirs} with {headline.baseline}"])
     return lines
+
+
+def _compare_backup_workers() -> list[str]:
+    def format_range(system: str) -> str:
+        return _format_range("stragglers_backup", "tokens/s", {"system": system})
+
+    text = "**Dynamic backup workers**: tokens/s if one of two ranks gets a quarter of its core"
+    baselines = f"{format_range('DDP without the slow rank')} with DDP without that rank; {format_range('DDP')} with it"
+    return [_format_link(text, "backup-workers", "a-slow-rank-on-real-compute"), format_range("Task"), baselines]
 
 
 def _compare_fedlaw() -> list[str]:

@@ -624,6 +624,10 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "so they lose at least a quarter of the stall; under DDP, they lose all of it.",
     ),
     "stragglers_compute": Table("stragglers --part compute --traces FOLDER", "stragglers_compute", COMPUTE_COLUMNS),
+    "stragglers_backup": Table(
+        "stragglers --part backup", "stragglers_backup",
+        {"System": "system", "Tokens/s": with_range("tokens/s"), "Gradients per step": "gradients per step"},
+    ),
     "stragglers_trl": Table("stragglers --part trl", "stragglers_trl", COMPUTE_COLUMNS),
     "stragglers_planning": Table(
         "stragglers --part planning", "stragglers_planning", {"Work": "work", "Time per step, ms": "ms"}, having="work"
