@@ -41,7 +41,7 @@ class Report:
         return {
             "benchmark": self.benchmark,
             "commit": _commit(),
-            "code": hash_sources((*PRODUCT, f"benchmarks/{self.benchmark}/**/*.py")),
+            "code": hash_sources((*PRODUCT, f"../benchmarks/{self.benchmark}/**/*.py")),
             "machine": machine(),
             "settings": dict(self.settings),
             "rows": [_without_nan(row) for row in self.rows],
