@@ -17,6 +17,14 @@ LONG_TRAININGS = ("Fashion-MNIST long", "MNIST-1D long")
 LARGE_CHECKPOINTS = {"checkpoint, MB": 200}
 EMPTY_TRIALS = {"trial, s": 0, "trials": 1000}
 LONG_TRIALS = {"trial, s": 10}
+WHOLE_STEPS = (
+    ("default on one host", ("MLP",), 1.25),
+    ("default on one host", ("ResNet", "transformer"), 1.05),
+    ("exact all-reduce", ("MLP",), 1.4),
+    ("exact all-reduce", ("ResNet", "transformer"), 1.12),
+    ("float32 all-reduce", ("MLP",), 1.2),
+    ("float32 all-reduce", ("ResNet", "transformer"), 1.05),
+)
 
 
 def divide(column: str, key: str, ours: str, theirs: str, where: Mapping[str, object] | None = None) -> Figure:
@@ -126,6 +134,9 @@ GOALS = (
     # Training
     Check("multi_node", "A Task's traffic on the busiest link in short runs of two to eight workers, over DDP's",
           select("Ripieno / DDP"), "≤", 1.05),
+    *(Check("step_overhead", f"A Task's whole step over DDP's, {system}: {' and '.join(models)}",
+            select("step / DDP", system=system, model=models), "≤", limit)
+      for system, models, limit in WHOLE_STEPS),
     Check("step_overhead", "A step's overhead with four workers, over DDP's",
           select("ours / DDP", processes=4), "≤", 0.6),
     Check("step_overhead", "A step's overhead with two workers, over DDP's",
