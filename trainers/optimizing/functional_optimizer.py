@@ -60,12 +60,13 @@ class Span(NamedTuple):
 
 
 class Portion(NamedTuple):
-    """The elements `first:last` of the span with this `number`."""
+    """The elements `first:last` of the span with this `number`, which may be the `whole` span."""
 
     number: int
     span: Span
     first: int
     last: int
+    whole: bool
 
     def slice_flat(self, flat: Tensor) -> Tensor:
         values = flat[self.span.start + self.first : self.span.start + self.last]
@@ -74,10 +75,6 @@ class Portion(NamedTuple):
     def slice_state(self, tensor: Tensor) -> Tensor:
         """Return this portion of a state tensor; a scalar such as `step` is returned whole."""
         return tensor if self.whole or not tensor.dim() else tensor[self.first : self.last]
-
-    @property
-    def whole(self) -> bool:
-        return self.last - self.first == self.span.size
 
 
 Share: TypeAlias = Mapping[Portion, nn.Parameter]
@@ -163,7 +160,8 @@ class Stepper:
             out = None
         parameters = {portion: parameter for _, share in self._shares for portion, parameter in share.items()}
         for portion, parameter in parameters.items():
-            parameter.data = portion.slice_flat(flat)
+            if not _is_view_at(parameter, flat, portion.span.start + portion.first):  # a replica's weights stay bound
+                parameter.data = portion.slice_flat(flat)
             parameter.grad = None if portion.number in unused else portion.slice_flat(gradient)
         if clip_norm is not None:
             nn.utils.clip_grads_with_norm_(parameters.values(), clip_norm, self._norm(gradient, unused))
@@ -316,6 +314,10 @@ class Stepper:
         return {name: _join_portions(values, out.get(name) if out else None) for name, values in parts.items()}
 
 
+def _is_view_at(parameter: Tensor, flat: Tensor, start: int) -> bool:
+    return parameter.data_ptr() == flat.data_ptr() + start * flat.element_size() and parameter.device == flat.device
+
+
 def _compute_steady_state_lr(options: Mapping[str, Any]) -> float:
     """Return the steady-state step size of SGD with momentum."""
     lr, momentum, dampening = (
@@ -402,7 +404,7 @@ def _make_shards(spans: Mapping[int, Span], flat: Tensor, parts: int, divisible:
             cuts = [(0, span.size if part == shard else 0) for part in range(parts)]
         for share, (first, last) in zip(shares, cuts, strict=True):
             if first < last:
-                portion = Portion(number, span, first, last)
+                portion = Portion(number, span, first, last, whole=last - first == span.size)
                 share[portion] = nn.Parameter(portion.slice_flat(flat))
         passed += span.size
     return [share for share in shares if share]
@@ -429,6 +431,8 @@ def _step(
                     optimizer.state[parameter][key] = copy_to_device(part, parameter.device)
                 elif out is None or (portion.first and not part.dim()):  # a step count: each portion needs its own
                     optimizer.state[parameter][key] = part.clone()
+                elif out[name] is state[name]:
+                    optimizer.state[parameter][key] = part
                 else:
                     optimizer.state[parameter][key] = portion.slice_state(out[name]).copy_(part)
         set_options(optimizer, options)
@@ -444,6 +448,6 @@ def _step(
 
 def _join_portions(parts: Sequence[Tensor], out: Tensor | None) -> Tensor:
     """Concatenate the portions of a state tensor, or return `out` if they are views of it."""
-    if out is not None and parts[0].data_ptr() == out.data_ptr():
+    if out is not None and (parts[0] is out or parts[0].data_ptr() == out.data_ptr()):
         return out
     return parts[0] if len(parts) == 1 or not parts[0].dim() else torch.cat(list(parts))

@@ -185,6 +185,7 @@ def export_optimizer_state(
     return copy_to_host(state) if to_cpu else state
 
 
+@cache
 def parse_state_name(name: str) -> tuple[int, str]:
     """Parse a state tensor's name into the parameter number and the state key."""
     _, number, key = name.split(".", 2)
