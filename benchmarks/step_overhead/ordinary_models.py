@@ -1,4 +1,4 @@
-"""An MLP, a ResNet and a transformer, as a Task and as a DDP script: `torchrun ordinary_models.py DEVICE`.
+"""An MLP, a ResNet and a transformer, as a Task and as a DDP script.
 
 At each training pass, a process appends its clock, its peak memory and the simulated GPU's counters to its own file.
 """
@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import os
 import resource
-import sys
 import time
 from pathlib import Path
 
@@ -90,7 +89,7 @@ class Ordinary(Task):
         return TensorDataset(inputs, torch.randint(CLASSES, (count,)))
 
 
-def train_with_ddp(device: torch.device) -> None:
+def train_with_ddp(device: str) -> None:
     dist.init_process_group("gloo")
     torch.manual_seed(0)
     task = Ordinary()
@@ -103,7 +102,3 @@ def train_with_ddp(device: torch.device) -> None:
         optimizer.step()
         optimizer.zero_grad()
     dist.destroy_process_group()
-
-
-if __name__ == "__main__":
-    train_with_ddp(torch.device(sys.argv[1]))

@@ -1,19 +1,19 @@
 """A Task's whole step beside DDP's, with two equal workers and the `ordinary_models`.
 
-Each run is the command that a user would type, with default settings apart from the exchange. Both sides use torch's
-default AdamW kernel and one thread per worker. `time_steps` times the last two thirds of a run's steps on the CPU.
+A Task runs under `ripieno run`, on Ray and with default settings apart from the exchange. Both sides use torch's usual
+AdamW kernel and one thread per worker, and are forked to skip their imports. `time_steps` times the last two thirds of
+a run's steps on the CPU.
+
 `count_steps` counts a step's work on the simulated GPU, which the machine's load does not change.
 """
 
 from __future__ import annotations
 
 import json
-import os
 import random
 import shutil
-import subprocess
-import sys
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
 from statistics import median, median_low
@@ -23,9 +23,16 @@ from typing import TypeAlias
 from benchmarks.harness import Report, describe_range
 from benchmarks.step_overhead import ordinary_models
 from benchmarks.step_overhead.ordinary_models import BATCH_SIZE, LEARNING_RATE, MODELS, SETTINGS
+from ripieno.orchestrator.controller.engine_processes import ENTRY
+from ripieno.orchestrator.external_programs.node_processes import find_free_port
+from tests.support.forked_command import Command
+from tests.support.standin.processes import make_environment, start_process
 
 Passes: TypeAlias = Sequence[Mapping[str, float]]
 """The records of one worker's forward passes."""
+
+Start: TypeAlias = tuple[str, str, dict[str, str]]
+"""A process's entry point, its argument, and its own environment variables."""
 
 WORKERS = 2
 DDP = "DDP"
@@ -34,7 +41,7 @@ EXCHANGES: Mapping[str, Mapping[str, str]] = {
     "exact all-reduce": {"exchange": "collective"},
     "float32 all-reduce": {"exchange_dtype": "float32"},
 }
-TIMED_STEPS = {"MLP": 300, "ResNet": 48, "transformer": 24}
+TIMED_STEPS = {"MLP": 210, "ResNet": 36, "transformer": 15}
 TURNS = 5
 COUNTED_STEPS = 9
 COUNTERS = ("operators", "read_bytes", "written_bytes", "collectives", "syncs")
@@ -100,29 +107,33 @@ def count_step(folder: Path, model: str, system: str) -> dict[str, object]:
 def _train(folder: Path, model: str, system: str, steps: int, *, on_gpu: bool = False) -> Passes:
     """Run a training in `folder`, and return the records of the worker with the most passes."""
     shutil.copy(ordinary_models.__file__, folder)
-    with TemporaryDirectory() as records:
+    with TemporaryDirectory() as records, TemporaryDirectory() as logs, ExitStack() as stack:
         settings = {"model": model, "samples": WORKERS * BATCH_SIZE * steps, "records": records}
-        environment = {**os.environ, SETTINGS: json.dumps(settings), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-        if on_gpu:
-            from tests.support.standin import make_environment
-
-            environment |= make_environment(WORKERS)
-        words = _build_ddp_command(on_gpu) if system == DDP else _write_spec(folder, EXCHANGES[system], on_gpu)
-        command = [sys.executable, "-m", *words]
-        ended = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
-        if ended.returncode:
-            raise RuntimeError(f"{system} failed on the {model}:\n{ended.stdout}{ended.stderr}")
+        common = {SETTINGS: json.dumps(settings), "GLOO_SOCKET_IFNAME": "lo"}
+        common |= make_environment(WORKERS) if on_gpu else {}
+        start = start_process if on_gpu else Command
+        starts = _list_ranks(on_gpu) if system == DDP else [_write_spec(folder, EXCHANGES[system], on_gpu)]
+        processes = [
+            stack.enter_context(
+                start(entry, argument, output=Path(logs, "log"), folder=folder, environment=common | own)
+            )
+            for entry, argument, own in starts
+        ]
+        for process in processes:
+            if process.wait():
+                raise RuntimeError(f"{system} failed on the {model}:\n{process.read_output()}")
         lines = max((file.read_text().splitlines() for file in Path(records).iterdir()), key=len)
     return [json.loads(line) for line in lines]
 
 
-def _build_ddp_command(on_gpu: bool) -> list[str]:
-    launcher = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={WORKERS}"]
-    return [*launcher, "ordinary_models.py", "standin:0" if on_gpu else "cpu"]
+def _list_ranks(on_gpu: bool) -> list[Start]:
+    group = {"WORLD_SIZE": str(WORKERS), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(find_free_port())}
+    entry = f"{ordinary_models.__name__}:train_with_ddp"
+    return [(entry, "standin:0" if on_gpu else "cpu", group | {"RANK": str(rank)}) for rank in range(WORKERS)]
 
 
-def _write_spec(folder: Path, exchange: Mapping[str, str], on_gpu: bool) -> list[str]:
-    """Write a spec, and return the command that runs it."""
+def _write_spec(folder: Path, exchange: Mapping[str, str], on_gpu: bool) -> Start:
+    """Write a spec, and return the start of `ripieno run`."""
     optimizer = {"name": "adamw", "lr": LEARNING_RATE}
     train = {"workers": WORKERS, "batch_size": BATCH_SIZE, "epochs": 1, "optimizer": optimizer, **exchange}
     spec: dict[str, object] = {"task": "ordinary_models:Ordinary", "train": train}
@@ -130,4 +141,4 @@ def _write_spec(folder: Path, exchange: Mapping[str, str], on_gpu: bool) -> list
         spec |= {"train": {**train, "quorum": "full"}, "resources": {"per_worker": {"gpu": 1}}}
         spec |= {"tracking": {"enabled": False}}
     (folder / "train.yaml").write_text(json.dumps(spec))
-    return ["ripieno", "run", "train.yaml"]
+    return ENTRY, json.dumps(["run", "train.yaml"]), {}
