@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections.abc import Mapping, Sequence, Set
 from functools import partial
 from itertools import accumulate, pairwise
-from math import inf, prod
+from math import ceil, inf, prod
 from typing import Any, NamedTuple, TypeAlias
 
 import torch
@@ -279,12 +279,13 @@ class Stepper:
         return {number: Span(self._starts[number], piece.shape) for number, piece in enumerate(self._layout.pieces)}
 
     def _divide(self, spans: Mapping[int, Span]) -> None:
-        """Create the optimizers for these spans: one per useful core, or one per CACHE_ELEMENTS."""
+        """Create the optimizers for these spans: about one per CACHE_ELEMENTS, and equally many for each core."""
         size, dtype = self._layout.size, self._layout.dtype
         flat = torch.zeros(size, dtype=dtype) if self._custom else torch.empty(size, dtype=dtype)  # only for the shapes
         parts = size // CACHE_ELEMENTS if self._joined else 1
         if self._on_cpu and not self._custom:
-            parts = max(parts, count_useful_threads(size))
+            threads = count_useful_threads(size)
+            parts = ceil(max(parts, 1) / threads) * threads
         else:
             parts = min(max(parts, 1), DEVICE_PORTIONS)
         self._spans = spans
