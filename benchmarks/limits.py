@@ -25,6 +25,16 @@ WHOLE_STEPS = (
     ("float32 all-reduce", ("MLP",), 1.2),
     ("float32 all-reduce", ("ResNet", "transformer"), 1.05),
 )
+ALL_REDUCES = ("exact all-reduce", "float32 all-reduce")
+OPERATORS = {"MLP": 130, "ResNet": 1360, "transformer": 1000}
+EXTRA_WORK = (  # one more pass over float32 parameters would add 4 bytes
+    ("exact all-reduce", "read, B/parameter", "bytes read per parameter", 58),
+    ("exact all-reduce", "written, B/parameter", "bytes written per parameter", 25),
+    ("exact all-reduce", "collectives", "collectives", 15),
+    ("float32 all-reduce", "read, B/parameter", "bytes read per parameter", 32),
+    ("float32 all-reduce", "written, B/parameter", "bytes written per parameter", 8),
+    ("float32 all-reduce", "collectives", "collectives", 7),
+)
 
 
 def divide(column: str, key: str, ours: str, theirs: str, where: Mapping[str, object] | None = None) -> Figure:
@@ -107,10 +117,18 @@ CLAIMS = (
           ("the plain mean", subtract("normalized accuracy", "method", "wise_ft", "task_arithmetic"))),
 )
 
-REGRESSION_BOUNDS = tuple(
-    Check("regressions", f"The program `{program}`: time over the previous release's",
-          select("ratio", program=program), "≤", 1.2)
-    for program in ("balance", "train", "federate", "search")
+REGRESSION_BOUNDS = (
+    *(Check("regressions", f"The program `{program}`: time over the previous release's",
+            select("ratio", program=program), "≤", 1.2)
+      for program in ("balance", "train", "federate", "search")),
+    *(Check("step_overhead", f"A step with the {system}: {text}, above DDP's",
+            subtract(column, "system", system, "DDP"), "≤", limit)
+      for system, column, text, limit in EXTRA_WORK),
+    *(Check("step_overhead", f"A step with either all-reduce: operators for the {model}",
+            select("operators", system=ALL_REDUCES, model=model), "≤", limit)
+      for model, limit in OPERATORS.items()),
+    Check("step_overhead", "A step with either all-reduce: waits for the device",
+          select("waits", system=ALL_REDUCES), "≤", 2),
 )
 
 GOALS = (

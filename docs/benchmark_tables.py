@@ -316,6 +316,18 @@ TABLES: Mapping[str, Callable[[], str]] = {
          "Collective step, s": "collective step, s", "Central step, s": "central step, s"},
         "collective step, s", source="Simulated",
     ),
+    "whole_steps": Table(
+        "step_overhead --part models", "step_overhead_models",
+        {"Model": "model", "System": "system", "Step, ms": "step, ms", "Ratio": with_range("step / DDP"),
+         "Worker's peak, MB": "worker's peak, MB"},
+    ),
+    "step_counts": Table(
+        "step_overhead --part counts", "step_overhead_counts",
+        {"Model": "model", "System": "system", "Operators": "operators", "Read, B": "read, B/parameter",
+         "Written, B": "written, B/parameter", "Peak, B": "peak, B/parameter", "Collectives": "collectives",
+         "Waits": "waits"},
+        source="Counted",
+    ),
     "step_overhead": Table(
         "step_overhead --part tasks", "step_overhead",
         {"Parameters": "parameters", "Workers": "processes", "Compute, ms": "compute, ms", "Ripieno, ms": "ours, ms",

@@ -36,6 +36,7 @@ def _record_pass(model: nn.Module, inputs: tuple[Tensor, ...]) -> None:
         from tests.support import standin
 
         record |= vars(standin.state.total)
+        torch.accelerator.reset_peak_memory_stats()
     with Path(json.loads(os.environ[SETTINGS])["records"], str(os.getpid())).open("a") as file:
         print(json.dumps(record), file=file)
 

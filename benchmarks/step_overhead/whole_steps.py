@@ -100,7 +100,7 @@ def count_step(folder: Path, model: str, system: str) -> dict[str, object]:
         "written, B/parameter": used["written_bytes"] / parameters,
         "collectives": used["collectives"],
         "waits": used["syncs"],
-        "peak, B/parameter": passes[-1]["peak_bytes"] / parameters,
+        "peak, B/parameter": median_low(record["peak_bytes"] for record in passes[1:]) / parameters,
     }
 
 
