@@ -28,10 +28,10 @@ WHOLE_STEPS = (
 ALL_REDUCES = ("exact all-reduce", "float32 all-reduce")
 OPERATORS = {"MLP": 130, "ResNet": 1360, "transformer": 1000}
 EXTRA_WORK = (  # one more pass over float32 parameters would add 4 bytes
-    ("exact all-reduce", "read, B/parameter", "bytes read per parameter", 58),
+    ("exact all-reduce", "read, B/parameter", "bytes read per parameter", 54),
     ("exact all-reduce", "written, B/parameter", "bytes written per parameter", 25),
     ("exact all-reduce", "collectives", "collectives", 15),
-    ("float32 all-reduce", "read, B/parameter", "bytes read per parameter", 32),
+    ("float32 all-reduce", "read, B/parameter", "bytes read per parameter", 28),
     ("float32 all-reduce", "written, B/parameter", "bytes written per parameter", 8),
     ("float32 all-reduce", "collectives", "collectives", 7),
 )

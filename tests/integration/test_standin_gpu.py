@@ -76,7 +76,7 @@ def test_the_stand_in_counts_transfers_synchronizations_and_memory():
         values = torch.ones(50).to(standin.get_device(), non_blocking=True)
         assert (values * 2)[:5].cpu().tolist() == [2] * 5
         assert values[0].item() == 1
-    assert vars(usage) == {"to_device_bytes": 200, "to_host_bytes": 20, "syncs": 2, "peak_bytes": 400}
+    assert (usage.to_device_bytes, usage.to_host_bytes, usage.syncs, usage.peak_bytes) == (200, 20, 2, 400)
     with pytest.raises(torch.OutOfMemoryError):
         values.repeat(5)
     values.untyped_storage().resize_(0)
@@ -92,3 +92,18 @@ def test_the_device_has_its_own_generator_which_is_seeded_and_restored():
             draws.append(torch.rand(4, device=where).tolist())
     assert draws[0] == draws[1] != draws[2]
     assert torch.equal(torch.get_device_module(device).get_rng_state(), before)
+
+
+@pytest.mark.standin
+def test_operators_count_their_bytes_and_ddp_does_not_wait_for_the_device():
+    inputs = torch.ones(5, 4, device=standin.get_device())
+    with standin.measure() as usage:
+        inputs.view(20).sum()
+    assert (usage.operators, usage.read_bytes, usage.written_bytes) == (1, 80, 4)
+
+    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    model = nn.parallel.DistributedDataParallel(nn.Linear(4, 4).to(inputs.device))
+    for _ in range(3):  # the second step rebuilds the buckets
+        with standin.measure() as usage:
+            model(inputs).sum().backward()
+    assert (usage.syncs, usage.to_device_bytes) == (0, 0)

@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
+from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor
@@ -31,6 +32,9 @@ INDEX_ERROR = re.compile(r"out of bounds|index out of range")
 NO_REDUCTION = 0
 
 generator = torch.Generator()
+
+_lent: WeakValueDictionary[int, torch.UntypedStorage] = WeakValueDictionary()
+"""The device storages that gloo has seen, by address. Its futures return them as CPU tensors, which DDP copies from."""
 
 
 def _map_tensors(function: Callable[[Tensor], Tensor], value: Any) -> Any:
@@ -148,6 +152,8 @@ def _run_on_host(op: Any, args: Any, kwargs: dict[str, Any], *, mutates: bool) -
 def copy_from(source: Any, target: Tensor, non_blocking: bool = False) -> Tensor:
     """The kernel behind `copy_` and `to`."""
     state.check_usable()
+    if isinstance(source, Tensor) and source.is_cpu and (storage := _lent.get(source.untyped_storage().data_ptr())):
+        source = view_on_device(source, storage)
     state.count(operators=1, read_bytes=_count_bytes(source), written_bytes=_count_bytes(target))
     if not isinstance(source, Tensor):
         view_on_host(track(target, writes=True)).fill_(source)
@@ -163,12 +169,19 @@ def copy_from(source: Any, target: Tensor, non_blocking: bool = False) -> Tensor
     return target
 
 
+def _lend(tensor: Tensor) -> Tensor:
+    if not tensor.is_cpu:
+        _lent[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage()
+    return tensor
+
+
 def make_collective(op: Any) -> Callable[..., Any]:
     """Return the kernel of a c10d operator. It runs on gloo, and has finished when it returns."""
 
     def collective(*args: Any, **kwargs: Any) -> Any:
         state.check_usable()
         state.count(collectives=1)
+        _map_tensors(_lend, args)
         results = _run_on_host(op, args, kwargs, mutates=False)
         if (work := results[-1] if isinstance(results, tuple) else results) is not None:
             work.wait()
