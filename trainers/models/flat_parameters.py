@@ -133,7 +133,8 @@ class FlatModel:
 
     def load_buffers(self, weights: Tensors) -> None:
         """Copy in only the buffers. Raises WeightsMismatch."""
-        targets, sources = [], []
+        targets: list[Tensor] = []
+        sources: list[Tensor] = []
         for slot, name in self._buffers:
             own = self._own[name]
             value = weights[BUFFER + name]
@@ -142,10 +143,9 @@ class FlatModel:
                 targets.append(own)
                 sources.append(value if own.is_cpu else pin_for(value, own.device))
             else:
+                _flush_copies(targets, sources)  # the module's own loading code may read its earlier buffers
                 self._replace_buffer(slot, name, value)
-        if targets:
-            with torch.no_grad():
-                torch._foreach_copy_(targets, sources, non_blocking=all(not own.is_cpu for own in targets))
+        _flush_copies(targets, sources)
 
     def weights(self, *, on_device: bool = False) -> Tensors:
         """Return a copy of the current weights, including in-place changes made by the module itself.
@@ -359,6 +359,15 @@ def _get_parameter(slot: TensorSlot) -> nn.Parameter:
     found = slot.get()
     assert isinstance(found, nn.Parameter)
     return found
+
+
+def _flush_copies(targets: list[Tensor], sources: list[Tensor]) -> None:
+    """Copy each source into its target, and empty both lists."""
+    if targets:
+        with torch.no_grad():
+            torch._foreach_copy_(targets, sources, non_blocking=all(not target.is_cpu for target in targets))
+    targets.clear()
+    sources.clear()
 
 
 def _get_buffer(slot: TensorSlot) -> Tensor:

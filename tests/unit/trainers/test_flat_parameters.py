@@ -166,3 +166,22 @@ def test_weights_with_a_missing_or_mismatched_tensor_are_rejected() -> None:
         flat.load({PARAMETERS: torch.zeros(28, dtype=torch.float64), "buffer.scale": torch.tensor(1.0)})
     with pytest.raises(WeightsMismatch, match=r"shape \[2\]"):
         flat.load({PARAMETERS: torch.zeros(28), "buffer.scale": torch.ones(2)})
+
+
+def test_extra_state_is_set_after_its_modules_buffers():
+    class Averaging(nn.Linear):
+        def __init__(self, total):
+            super().__init__(1, 1)
+            self.register_buffer("total", torch.tensor(total))
+
+        def get_extra_state(self):
+            return torch.tensor(4)
+
+        def set_extra_state(self, count):
+            self.mean = float(self.total / count)
+
+    plain = Averaging(1.0)
+    plain.load_state_dict(Averaging(12.0).state_dict())
+    model = FlatModel(Averaging(1.0))
+    model.load(FlatModel(Averaging(12.0)).weights())
+    assert model.module.mean == plain.mean == 3
