@@ -34,8 +34,8 @@ MEMORY_S = RELEASE_S + 2 * NVML_S
 OCCUPIED_SHARE = 0.75
 """A GPU is occupied if foreign processes use this much of its memory."""
 
-BUSY = "busy or unavailable"
-"""CUDA's error for a second context in exclusive compute mode."""
+INCONCLUSIVE = ("busy or unavailable", "cublasCreate", "hipblasCreate")
+"""The errors for a second context in exclusive compute mode, and for a context that leaves BLAS no memory."""
 
 CONTEXT_FILES = (b"/dev/nvidia", b"libdxcore.so")
 """Files that a process with a CUDA context has mapped, on Linux and in WSL."""
@@ -65,7 +65,7 @@ def probe_gpus(gpus: Sequence[str], environment: Mapping[str, str], list_own: Li
         command.append("--compute")
         environment = {**environment, **make_gpu_variables(free)}
     check = run_check("the GPU probe", command, environment, PROBE_S)
-    if BUSY in check.failure or is_out_of_memory(check.failure):
+    if any(text in check.failure for text in INCONCLUSIVE) or is_out_of_memory(check.failure):
         check = CheckResult(problem=check.failure)
     return ProbeResult(check, occupied)
 

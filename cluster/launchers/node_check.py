@@ -15,13 +15,13 @@ from contextlib import suppress
 from importlib import import_module
 from tempfile import TemporaryFile
 from threading import Thread, Timer
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
 from ripieno.cluster.check_processes import CheckResult, find_last_line, run_check
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
-from ripieno.cluster.gpu_probe import PROBE_S, find_occupied_gpus, has_gpu_devices, probe_gpus
+from ripieno.cluster.gpu_probe import PROBE_S, ProbeResult, find_occupied_gpus, has_gpu_devices, probe_gpus
 from ripieno.cluster.gpu_visibility import NO_GPUS, read_visible_gpus
 from ripieno.cluster.launchers.node_labels import NODE_ID
 from ripieno.cluster.node_memory.member_processes import list_all_tagged
@@ -34,6 +34,8 @@ START_S = 90.0
 
 RESERVE_S = 3
 """Time in which Ray grants free GPUs."""
+
+Call: TypeAlias = Callable[[Callable[[], Any], int], Any]
 
 
 class CheckRequest(NamedTuple):
@@ -79,9 +81,9 @@ class NodeCheck(NamedTuple):
                 else:
                     self._run_driver(address, requests, reports)
             except Exception as error:
-                for report in reports:
+                for request, report in zip(requests, reports, strict=True):
                     if not report.done():
-                        report.set_result(_make_empty_report(error))
+                        report.set_result(_make_empty_report(request, error))
 
         Thread(target=run, name="node check", daemon=True).start()
         return reports
@@ -91,16 +93,16 @@ class NodeCheck(NamedTuple):
         environment = {**_read_node_environment(), NODE_VARIABLE: name}
         return run_check("the check", ["sh", "-c", self.command], environment, self.timeout_s)
 
-    def _check_node(self, request: CheckRequest, call: Callable[[Callable[[], Any], int], Any]) -> NodeReport:
-        """Check a node. `call` runs a function there, with a number of GPUs. It raises TimeoutError without them."""
+    def _check_node(self, request: CheckRequest, call: Call) -> NodeReport:
+        """Check a node. `call` runs a function there, with a number of GPUs; see `_call_with_ray` for its errors."""
         report: NodeReport
         report, is_probed = call(lambda: self._inspect_here(request), 0)
         if not is_probed:
             return report
         try:
-            probe, occupied = call(lambda: _probe_here(request.free_gpus), request.free_gpus)
-        except TimeoutError:
-            probe, occupied = call(lambda: _probe_here(0), 0)
+            probe, occupied = _probe_node(request.free_gpus, call)
+        except OSError as error:
+            return report._replace(probe=_make_empty_report(request, error).probe)
         return NodeReport(report.command, probe, sorted({*report.occupied, *occupied}))
 
     def _inspect_here(self, request: CheckRequest) -> tuple[NodeReport, bool]:
@@ -141,17 +143,28 @@ class NodeCheck(NamedTuple):
 
         def call(function: Callable[[], Any], gpus: int) -> Any:
             timeout_s = START_S + max(self.timeout_s, PROBE_S)
-            return _call_with_ray(function, request.node_id, gpus, timeout_s)
+            try:
+                return _call_with_ray(function, request.node_id, gpus, timeout_s)
+            except ray.exceptions.RayError as error:
+                raise OSError(str(error)) from error
 
         try:
             return self._check_node(request, call)
-        except (ray.exceptions.RayError, OSError) as error:
-            return _make_empty_report(error)
+        except OSError as error:
+            return _make_empty_report(request, error)
 
 
-def _make_empty_report(error: Exception) -> NodeReport:
+def _probe_node(gpus: int, call: Call) -> ProbeResult:
+    """Compute on this many GPUs. If they have been taken, only a failure of the driver is a result."""
+    with suppress(TimeoutError):
+        return ProbeResult(*call(lambda: _probe_here(gpus), gpus))
+    driver, _ = call(lambda: _probe_here(0), 0)
+    return ProbeResult(driver if any(driver) else CheckResult(problem="the GPU probe could not reserve the GPUs"))
+
+
+def _make_empty_report(request: CheckRequest, error: Exception) -> NodeReport:
     result = CheckResult(problem=f"the check could not be started: {find_last_line(str(error))}")
-    return NodeReport(result, result)
+    return NodeReport(result, result, request.occupied)
 
 
 def _read_node_environment() -> dict[str, str]:
@@ -169,6 +182,7 @@ def _call_here(function: Callable[[], Any], gpus: int) -> Any:
 
 
 def _call_with_ray(function: Callable[[], Any], node_id: str, gpus: int, timeout_s: float) -> Any:
+    """Call a function on a node. Raises TimeoutError if the GPUs are not free, and OSError without an answer."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
 

@@ -55,6 +55,7 @@ class NodeChecks:
         self._started_s: dict[str, float] = {}  # by node: the start of its last finished check
         self._ended_s: dict[str, float] = {}
         self._driver_faults = set[str]()
+        self._computed = set[str]()  # nodes whose GPUs a probe of this controller has had
         self._asked_s: dict[str, float] = {}  # by the key of an engine's question
 
     def discard(self, name: str) -> None:
@@ -77,6 +78,8 @@ class NodeChecks:
             if check.request.is_memory_only:
                 continue
             self._started_s[name] = check.started_s
+            if check.request.free_gpus:
+                self._computed.add(name)
             results = {COMMAND_CHECK: report.command, GPU_PROBE: self._judge_probe(check.request, report.probe, health)}
             health.record_check(now_s, results, check.started_s)
             if (result := health.check_failure or health.check_problem) or self._has_command:
@@ -104,8 +107,11 @@ class NodeChecks:
 
     def start_due(self, present: Mapping[str, NodeRecord], now_s: float) -> None:
         requests = []
+        controls = self._list_controls(present)
         for name, record in present.items():
             health = record.health
+            if name in controls:
+                health.check_due_s = now_s
             if name in self._running or (health.check_due_s is None and not health.occupied):
                 continue
             total = record.seen.total
@@ -114,7 +120,7 @@ class NodeChecks:
             if self._start is None or not (total.gpu or (total.cpu and self._has_command)):
                 health.record_check(now_s)
             elif is_due and (health.is_returning or idle_s >= PAUSE_S):
-                requests.append(self._make_request(name, record))
+                requests.append(self._make_request(name, record, is_control=name in controls))
             elif health.occupied and idle_s >= OCCUPIED_S:
                 requests.append(self._make_request(name, record)._replace(is_memory_only=True))
         batches = {check.started_s for check in self._running.values()}
@@ -122,6 +128,13 @@ class NodeChecks:
             requests = requests[:BATCH_NODES]
             for request, report in zip(requests, self._start(requests), strict=True):
                 self._running[request.name] = _Check(request, now_s, report)
+
+    def _list_controls(self, present: Mapping[str, NodeRecord]) -> set[str]:
+        """Return the idle nodes that have yet to show whether a failing probe fails everywhere."""
+        if not any(GPU_PROBE in record.health.failures for record in present.values()):
+            return set()
+        unknown = present.keys() - self._computed - self._running.keys()
+        return {name for name in unknown if present[name].seen.total.gpu >= 1 and not _count_held(present[name])}
 
     def answer(self, questions: Mapping[str, str], present: Mapping[str, NodeRecord], now_s: float) -> dict[str, str]:
         """Have nodes checked on which work has failed. Return the failure, or "", of each check that has ended.
@@ -134,21 +147,25 @@ class NodeChecks:
         for key, name in questions.items():
             if name not in present:
                 answers[key] = ""
-            elif (failure := present[name].health.check_failure) or self._started_s.get(name, -inf) >= self._asked_s[
-                key
-            ]:
+                continue
+            failure = present[name].health.check_failure
+            if failure or self._started_s.get(name, -inf) >= self._asked_s[key]:
                 answers[key] = failure
             elif name not in self._running:
                 present[name].health.check_due_s = now_s
         return answers
 
-    def _make_request(self, name: str, record: NodeRecord) -> CheckRequest:
-        """Give the probe the free GPUs of a node that is out of service, or is idle and has failed it."""
+    def _make_request(self, name: str, record: NodeRecord, *, is_control: bool = False) -> CheckRequest:
+        """Give the probe the free GPUs of a node that is out of service, is a control, or is idle and has failed it."""
         seen = record.seen
-        held = seen.taken.gpu + sum(reserved.gpu for reserved in seen.held.values())
+        held = _count_held(record)
         if record.health.is_in_service:
-            computes = not held and GPU_PROBE in record.health.failures
+            computes = is_control or (not held and GPU_PROBE in record.health.failures)
         else:
             computes = not (held and self._is_local)
         free = max(0, int(seen.total.gpu - held)) if computes else 0
         return CheckRequest(name, seen.id, seen.total.gpu > 0, free, record.health.occupied)
+
+
+def _count_held(record: NodeRecord) -> float:
+    return record.seen.taken.gpu + sum(reserved.gpu for reserved in record.seen.held.values())

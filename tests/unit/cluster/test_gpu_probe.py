@@ -29,6 +29,7 @@ def _have_two_gpus(tmp_path, monkeypatch):
         (["0"], "unknown error", False),
         ([], "unknown error", False),
         (["1"], BUSY, False),
+        (["1"], "CUBLAS_STATUS_NOT_INITIALIZED when calling `cublasCreate(handle)`", False),
     ],
 )
 def test_the_probe_computes_only_on_its_own_gpus_and_accepts_exclusive_mode(tmp_path, gpus, error, fails):

@@ -1,11 +1,13 @@
 """When nodes are checked and what the results mean, on simulated engines."""
 
+from unittest.mock import Mock
+
 import msgspec
 import pytest
 
 from ripieno.cluster.check_processes import CheckResult
-from ripieno.cluster.launchers import ResourceRequest
-from ripieno.cluster.launchers.node_check import NodeReport
+from ripieno.cluster.launchers import ResourceRequest, node_check
+from ripieno.cluster.launchers.node_check import CheckRequest, NodeCheck, NodeReport
 from ripieno.orchestrator.controller.node_check_scheduling import GATHER_S, OCCUPIED_S, PAUSE_S
 from ripieno.orchestrator.controller.node_table import load_nodes
 from ripieno.orchestrator.scheduling.node_health import RECHECK_S, Health, update_cordons
@@ -51,6 +53,30 @@ def test_a_probe_that_fails_on_every_node_cordons_none_and_leaves_the_operators_
     cluster.settle(RECHECK_S)
     checks.report(cluster, a=NO_CUDA, b=NO_CUDA._replace(command=HOT.command), c=NO_CUDA)
     assert list_states(cluster) == {"b": "cordoned"}
+
+
+def test_a_node_that_was_busy_shows_later_that_the_probe_fails_everywhere(queue):
+    cluster = NodeCluster(queue, 1, 1, checks=(checks := Checks(manual=True)))
+    idle = cluster.nodes[1]
+    cluster.nodes[1] = idle._replace(taken=ResourceRequest(0, 1))
+    cluster.settle()
+    checks.report(cluster, a=NO_CUDA, b=PASSED)
+    assert list_states(cluster) == {"a": "cordoned"}
+    cluster.nodes[1] = idle
+    cluster.settle(PAUSE_S)
+    assert (checks.requests[-1].name, checks.requests[-1].free_gpus) == ("b", 1)
+    checks.report(cluster, b=NO_CUDA)
+    checks.report(cluster, a=NO_CUDA)
+    assert not list_states(cluster)
+
+
+@pytest.mark.parametrize("answers", [[OSError("no answer")], [TimeoutError(), (CheckResult(), [])]])
+def test_a_probe_that_did_not_compute_neither_passes_nor_hides_the_other_results(monkeypatch, answers):
+    inspected = HOT._replace(occupied=["1"])
+    monkeypatch.setattr(node_check, "_call_with_ray", Mock(side_effect=[(inspected, True), *answers]))
+    report = NodeCheck("false", 5).check_with_ray(CheckRequest("a", "a", True, 2, ["1"]))
+    assert report.probe.problem
+    assert report._replace(probe=CheckResult()) == inspected
 
 
 def test_a_gpu_that_cannot_compute_is_not_cleared_by_its_driver(queue):
