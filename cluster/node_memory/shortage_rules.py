@@ -85,11 +85,16 @@ class Usage(NamedTuple):
 def choose_victim(usages: Collection[Usage], needed_bytes: float) -> Usage | None:
     """Return the member with the largest excess, in the account that is furthest above its reservation.
 
-    Return None if all accounts' excesses together are less than `needed_bytes`, which is positive.
+    Return None if all accounts' excesses together are less than `needed_bytes`, which is positive. A search's
+    aggregator has the run's own account, and may use what the accounts of its workers leave of their reservations.
     """
     excess = Counter[str]()
     for usage in usages:
         excess[usage.account] += usage.excess_bytes
+    for account, unused_bytes in (-excess).items():
+        run, _, worker = account.partition(".")
+        if worker:
+            excess[run] -= unused_bytes
     if (+excess).total() < needed_bytes:
         return None
     return max(usages, key=lambda usage: (excess[usage.account], usage.excess_bytes, usage.tag))

@@ -66,11 +66,11 @@ def list_max_resources(spec: Spec) -> Sequence[ResourceRequest]:
 
 
 def assign_memory_accounts(spec: Spec, members: Iterable[Member]) -> Iterator[Member]:
-    """Have a run's members on a node share their memory reservations. In a search, each counts alone."""
+    """Have a run's members on a node share their memory reservations. In a search, each worker counts alone."""
     run = token_hex(6)
     trials = {TRIALS_VARIABLE: "1"} if spec.searches_objective else {}
     for number, member in enumerate(members):
-        account = f"{run}.{number}" if spec.search else run
+        account = f"{run}.{number}" if spec.search and not member.is_aggregator else run
         yield replace(member, environment={**member.environment, **trials, ACCOUNT_VARIABLE: account})
 
 

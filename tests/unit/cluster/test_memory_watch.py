@@ -144,6 +144,13 @@ def test_the_members_of_a_run_count_together():
     assert choose_victim(lending, 1) is None
 
 
+def test_a_searchs_aggregator_may_use_what_its_workers_have_left():
+    aggregator = Usage(1, "search", 0, 6)
+    leak = Usage(3, "leak", 16, 21)
+    assert choose_victim([aggregator, Usage(2, "search.1", 64, 10), leak], 1) == leak
+    assert choose_victim([aggregator, Usage(2, "search.1", 10, 10), leak], 1) == aggregator
+
+
 def test_the_margin_of_a_large_node_is_small_unless_it_fills_quickly():
     assert find_margin_bytes(2000 * GB) == GB
     assert find_margin_bytes(2000 * GB, 10 * GB) == 5 * GB
