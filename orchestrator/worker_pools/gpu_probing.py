@@ -31,6 +31,9 @@ VALID_S = 120.0
 """Time for which a probe's result also applies to later failures of the same kind."""
 
 KIND_CHARS = 40
+ERROR_LINE = re.compile(r"\b(?!ChildFailedError)\w*(?:Error|Exception)\b.*")
+"""An exception and its message. The one that torchrun raises is the same for every cause."""
+
 PROBED_CAUSES = (Cause.USER_ERROR, Cause.DEVICE_ERROR, Cause.OUT_OF_MEMORY, Cause.UNFIT)
 
 CAUGHT = Failure(Cause.USER_ERROR, "a client failed")
@@ -137,7 +140,7 @@ class GpuProbing:
         probes = {kind: probe for kind, probe in known if now_s < probe.started_s + VALID_S or not probe.finding.done()}
         self._probes[location] = probes
         kind = _name_kind(failure)
-        if kind not in probes:
+        if not kind or kind not in probes:
             running = next((probe for probe in probes.values() if not probe.finding.done()), None)
             probes[kind] = running or _Probe(now_s, self._run_in_background(lambda: self._probe_after_pause(location)))
         return probes[kind].finding
@@ -182,6 +185,8 @@ def _interpret(result: ProbeResult) -> Finding | None:
 
 
 def _name_kind(failure: Failure) -> str:
-    """Return a text that is equal for failures which differ only in their numbers and details."""
-    last_line = failure.traceback.rstrip().rpartition("\n")[2]
-    return "\n".join(re.sub(r"[\d.]+", "", text)[:KIND_CHARS] for text in (failure.message, last_line))
+    """Return a text that is equal for exceptions which differ only in numbers and details; "" if none is named."""
+    if failure is CAUGHT:
+        return failure.message
+    errors = ERROR_LINE.findall(f"{failure.message}\n{failure.traceback}")
+    return "\n".join(sorted({re.sub(r"[\d.]+", "", error)[:KIND_CHARS] for error in errors}))

@@ -56,6 +56,17 @@ def test_trials_that_fail_alike_share_one_probe_and_another_error_gets_a_new_one
     assert workers.end_probe("a", "no GPU") == [("a", True)]
 
 
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [("", ""), ("ChildFailedError:\n====",) * 2, ("RuntimeError: bad shape", "RuntimeError: CUDA unknown error")],
+)
+def test_a_passed_probe_does_not_cover_a_commands_failure_that_may_have_another_cause(workers, first, second):
+    workers.answer("a", f"the command exited with code 1: {first}")
+    assert workers.end_probe("a") == [("a", False)]
+    assert not workers.answer("a", f"the command exited with code 1: {second}")
+    assert workers.end_probe("a", "no GPU") == [("a", True)]
+
+
 def test_failures_keep_their_order_and_other_work_goes_on(workers):
     assert not workers.answer("a", "the cause", [0])
     assert workers.answer("a", share=[1])
