@@ -84,6 +84,7 @@ class Member:
         defaults: Environment variables that apply only on hosts that do not set them.
         is_aggregator: It takes the aggregator's place in a controller's grant.
         borrows: It uses resources that another process has reserved on the node in `needs`, so it never moves.
+        borrowed_gpu: The number of GPUs among those resources.
     """
 
     name: str
@@ -102,6 +103,7 @@ class Member:
     defaults: Mapping[str, str] = field(default_factory=dict)
     is_aggregator: bool = False
     borrows: bool = False
+    borrowed_gpu: float = 0.0
 
 
 class Watcher(Protocol):

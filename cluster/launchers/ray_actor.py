@@ -144,9 +144,11 @@ class Host:
         return self._sampler.sample(reserved_gpus)
 
     @ray.method(concurrency_group="probes")  # type: ignore[untyped-decorator]
-    def probe(self, share: Sequence[int], is_exclusive: bool, memory_only: bool) -> ProbeResult:
-        """Probe this actor's GPUs, or only their driver if other runs may use them; see `Launcher.probe`."""
-        reserved = read_visible_gpus() or []
+    def probe(
+        self, share: Sequence[int], is_exclusive: bool, memory_only: bool, borrowed: Sequence[str]
+    ) -> ProbeResult:
+        """Probe this actor's or the borrowed GPUs, or only their driver if they are shared; see `Launcher.probe`."""
+        reserved = borrowed or read_visible_gpus() or []
         gpus = [gpu for index, gpu in enumerate(reserved) if is_exclusive and (index in share or not share)]
         if memory_only or not any(map(is_installed, reserved)):
             return ProbeResult(occupied=find_occupied_gpus(gpus, self._memory.list_processes))

@@ -18,6 +18,7 @@ from ray.util.placement_group import placement_group, placement_group_table, rem
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from ripieno.cluster.gpu_probe import MEMORY_S, PROBE_S, ProbeResult
+from ripieno.cluster.gpu_visibility import CUDA_VARIABLE
 from ripieno.cluster.launchers.cluster_state import ClusterState
 from ripieno.cluster.launchers.errors import CannotFit, ClusterBusy, ClusterError
 from ripieno.cluster.launchers.launcher_interface import Member, ResourceRequest, RestartPolicy
@@ -120,9 +121,11 @@ class Launch(NamedTuple):
 
     def probe(self, share: Sequence[int], *, memory_only: bool) -> ProbeResult:
         """Probe the GPUs on all hosts, and return the worst result; see `Launcher.probe`."""
-        is_exclusive = self.allocation.member.needs.gpu >= 1
+        member = self.allocation.member
+        is_exclusive = (member.needs.gpu or member.borrowed_gpu) >= 1
+        borrowed = member.environment[CUDA_VARIABLE].split(",") if member.borrowed_gpu else []
         # Unlike `ray.get`, a future may still be waited for while another thread disconnects from Ray.
-        calls = [actor.probe.remote(share, is_exclusive, memory_only).future() for actor in self.actors]
+        calls = [actor.probe.remote(share, is_exclusive, memory_only, borrowed).future() for actor in self.actors]
         answered, _ = futures.wait(calls, MEMORY_S if memory_only else 2 * MEMORY_S + PROBE_S)
         results: list[ProbeResult] = [call.result() for call in answered if call.exception() is None]
         return max(results, key=lambda result: (result.check, len(result.occupied)), default=ProbeResult())

@@ -90,7 +90,7 @@ class GpuProbing:
         if isinstance(notification, PeerLeft):
             self._held = [held for held in self._held if held.notification.peer is not peer]
             return [*map(_Held.release, earlier), Released(notification)]
-        finding = self._start(notification, share) if self._gpus.has_gpus(peer.worker) else None
+        finding = self._start(notification, share)
         if finding is None and earlier and not share:  # trials on the worker's other GPUs go on
             finding = Future()
             finding.set_result(None)
@@ -119,6 +119,8 @@ class GpuProbing:
         result = self._launcher.probe(location.worker, location.share, memory_only=is_ignored)
         if result.check.problem:
             _log.warning("probe_inconclusive", place=str(location), reason=result.check.problem)
+        if self._gpus.borrows_gpus(location.worker):  # the script may fill them itself
+            result = result._replace(occupied=())
         if finding := _interpret(result):
             return finding
         failure = channel.ask_for_check(location.node_id) if channel is not None else ""
@@ -126,13 +128,16 @@ class GpuProbing:
 
     def _start(self, notification: PeerJoined | PeerResult, share: Sequence[int]) -> Future[Finding | None] | None:
         peer = notification.peer
+        borrows = self._gpus.borrows_gpus(peer.worker)
+        if not (borrows or self._gpus.has_gpus(peer.worker)):
+            return None
         if isinstance(notification, PeerJoined):
-            return self._run_in_background(lambda: self._read_memory(peer))
+            return None if borrows else self._run_in_background(lambda: self._read_memory(peer))
         result = notification.result
         failure = CAUGHT if CAUGHT_ERROR in result.metrics else result.failure
         if failure is None or failure.cause not in PROBED_CAUSES or not self._gpus.is_connected(peer):
             return None
-        if failure.cause is Cause.DEVICE_ERROR and classify_device_error(failure.message) == "hardware":
+        if failure.cause is Cause.DEVICE_ERROR and classify_device_error(failure.message) == "hardware" and not borrows:
             return None
         location = self._gpus.locate(peer.worker, share)
         now_s = time.monotonic()

@@ -114,6 +114,11 @@ class GpuRetirement:
         member = self.members.get(worker)
         return member is not None and member.needs.gpu > 0
 
+    def borrows_gpus(self, worker: str) -> bool:
+        """Return whether a worker uses a script's GPUs, which only that script's own run can retire."""
+        member = self.members.get(worker)
+        return member is not None and member.borrowed_gpu > 0
+
     def locate(self, worker: str, share: Sequence[int] = ()) -> Location:
         """Return the location of a connected worker, or of some of its GPUs."""
         labels = self._peers[worker].labels

@@ -184,6 +184,7 @@ class RemotePool:
         self._members: set[str] = set()  # members of a collective exchange, which send heartbeats more often
         self._next_check_s = 0.0
         self.memory = MemoryFailures()
+        self._borrowed_gpu_fault = ""
         self.usage = WorkerUsage()
         self.record_usage = self.usage.record
         self.exports = ExportStorage()
@@ -388,8 +389,8 @@ class RemotePool:
             self._is_interrupted = False
         if drain := self._drain_noticed:
             self._drain_noticed = False
-        if self.memory.run_failure:
-            return EventBatch(self._now_s(), (), failure=self.memory.run_failure)
+        if failure := self.memory.run_failure or self._borrowed_gpu_fault:
+            return EventBatch(self._now_s(), (), failure=failure)
         return EventBatch(self._now_s(), tuple(events), drain=drain)
 
     def _poll(self, deadline_s: float | None) -> tuple[list[Event], bool]:
@@ -517,6 +518,10 @@ class RemotePool:
         key = (result.work_id, result.attempt)
         if (assignment := self._outstanding.by_key.get(key)) is None:
             return []  # already timed out or failed
+        if finding and self._gpus.borrows_gpus(peer.worker):  # the worker can only move with its script
+            self._borrowed_gpu_fault = f"the script's own GPU is faulty: {finding.message}. Run it on another GPU"
+            self._wake()
+            return []
         work = assignment.work
         result = self._take_logged(result) if work.kind == RUN_TRIAL else result
         if self.hang_detector is not None:

@@ -34,7 +34,7 @@ class Loan(NamedTuple):
             if account := os.environ.get(ACCOUNT_VARIABLE):  # the script's memory is borrowed too
                 environment[ACCOUNT_VARIABLE] = account
             needs = ResourceRequest(0.0, labels={NODE_ID: self.node_id})
-            yield replace(member, needs=needs, environment=environment, borrows=True)
+            yield replace(member, needs=needs, environment=environment, borrows=True, borrowed_gpu=member.needs.gpu)
 
     def _select_gpus(self, each: float, number: int) -> Sequence[str]:
         if not each:

@@ -21,7 +21,7 @@ from tests.e2e.test_nodes import CODE
 REQUESTS = {
     "forkserver.client:ForkServer": "name modules environment",
     "launchers.launcher_interface:Member": "name entry argument needs environment needed hosts peer_entry restarts "
-    "engine evictable independent grace_s defaults | is_aggregator borrows",
+    "engine evictable independent grace_s defaults | is_aggregator borrows borrowed_gpu",
     "launchers.launcher_interface:ResourceRequest": "cpu gpu labels memory_gb",
     "launchers.node_check:NodeCheck": "command timeout_s",
     "runtime_environment:RunEnvironment": "variables packages image key",
@@ -44,7 +44,7 @@ CALLS = {
     "check_engine": "address",
     "end": "id_",
     "node": "",
-    "probe": "share is_exclusive memory_only",
+    "probe": "share is_exclusive memory_only borrowed",
     "run": "id_ fork_server member path code peer_addresses after",
     "sample_usage": "reserved_gpus",
     "send_signal": "id_ number",

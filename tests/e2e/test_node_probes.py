@@ -195,6 +195,20 @@ def test_a_submitted_scripts_search_waits_for_the_operators_check_too(tmp_path):
 
 
 @soak
+def test_a_script_whose_own_gpu_breaks_continues_its_search_on_another_node(tmp_path):
+    with start_team(tmp_path, []) as team:
+        for name, gpus in (("n0", 1), ("n1", 2)):
+            team.add_node(name, gpus, **breakable_gpus.make_environment(tmp_path / name))
+        eventually(lambda: team.list_states() == {"n0": "ready", "n1": "ready"})
+        breakable_gpus.break_gpu(tmp_path / "n0", 0)
+        Path("searching.py").write_text(SEARCHING_SCRIPT.replace('!= "n0"', '!= "n0" or open(TRIES).read() == "n0\\n"'))
+        team.submit("lending-script", f"{sys.executable} searching.py")
+        team.finish("lending-script")
+        assert Counter(read_tries("trials")) == {"n0": 2, "n1": 3}
+        assert team.list_states() == {"n0": "cordoned", "n1": "ready"}
+
+
+@soak
 def test_a_gpu_that_a_run_fills_itself_is_not_occupied(tmp_path):
     (folder := tmp_path / "node").mkdir()
     nvml_stand_in.install(folder)
