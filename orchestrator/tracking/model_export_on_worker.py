@@ -14,15 +14,17 @@ import msgspec
 from mlflow.entities import LoggedModel
 from mlflow.protos import service_pb2
 
+from ripieno.cluster.node_memory.kill_reasons import OUT_OF_MEMORY
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.zip_archives import extract_files, zip_files
-from ripieno.orchestrator.core.event_and_action_types import Ref
+from ripieno.orchestrator.core.event_and_action_types import Cause, Ref
 from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.tracking.final_results_payload import ModelFiles
 from ripieno.orchestrator.tracking.mlflow_destination import EXPORT_CLUSTER_VARIABLE
+from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers.rpc_serialization import import_function, name_function
 
 WriteFlavor: TypeAlias = Callable[[ModelFiles, Sequence[str], Path, LoggedModel], None]
@@ -35,7 +37,7 @@ def export_on_worker(write: WriteFlavor, files: ModelFiles, folder: Path, logged
     """Call `write` on a worker of the run's cluster, and unpack its files into `folder`.
 
     Returns:
-        False if the run needs no such worker, or none is free.
+        False if the run needs no such worker, if none is free, or if its node is lost or short of memory.
 
     Raises:
         WorkFailed: `write` raised.
@@ -64,6 +66,10 @@ def export_on_worker(write: WriteFlavor, files: ModelFiles, folder: Path, logged
                     extract_files(archive, folder)
     except NoPlace:
         return False
+    except WorkFailed as error:
+        if error.failure.cause in (Cause.LOST_NODE, Cause.OUT_OF_MEMORY) or OUT_OF_MEMORY in error.failure.message:
+            return False
+        raise
     return True
 
 

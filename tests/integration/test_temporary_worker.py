@@ -2,14 +2,17 @@
 
 import os
 from functools import partial
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import ray
 
 from ripieno.cluster.launchers import connect_to_ray
-from ripieno.orchestrator.core.event_and_action_types import Cause
+from ripieno.orchestrator.core.event_and_action_types import Cause, Failure
 from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.tracking import model_export_on_worker
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers import temporary_worker
 from ripieno.orchestrator.workers.ray_prestart import Prestart
@@ -80,3 +83,18 @@ def test_an_export_starts_while_the_next_run_holds_the_gpu(monkeypatch, has_cont
         cluster.fork_server = get_fork_server()
         with launch_single_worker(spec, cluster, uses_gpus=False) as worker:
             assert worker.call(read_visible) == ""
+
+
+@pytest.mark.parametrize("cause", [Cause.LOST_NODE, Cause.OUT_OF_MEMORY, Cause.USER_ERROR])
+def test_an_export_is_left_to_the_engines_machine_unless_its_own_code_failed(tmp_path, monkeypatch, cause):
+    monkeypatch.setenv(model_export_on_worker.EXPORT_CLUSTER_VARIABLE, "127.0.0.1:9")
+    for name in ("RunFolder", "JournalReader", "parse_stored"):
+        monkeypatch.setattr(model_export_on_worker, name, Mock())
+    monkeypatch.setattr(temporary_worker, "needs_worker", Mock(return_value=True))
+    monkeypatch.setattr(temporary_worker, "launch_single_worker", Mock(side_effect=WorkFailed(Failure(cause, "why"))))
+    export = partial(model_export_on_worker.export_on_worker, None, SimpleNamespace(weights=tmp_path), tmp_path, None)
+    if cause is Cause.USER_ERROR:
+        with pytest.raises(WorkFailed, match="why"):
+            export()
+    else:
+        assert export() is False
