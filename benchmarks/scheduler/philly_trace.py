@@ -33,7 +33,7 @@ def measure(report: Report, traces: Path, quick: bool, load: str) -> None:
     nodes = NODES
     if quick:
         arrivals, nodes = arrivals[::QUICK], NODES // QUICK
-    for part in [float(load)] if load else LOADS[1:2] if quick else LOADS:
+    for part in [float(load)] if load else LOADS:
         compressed = _compress_arrivals(arrivals, part, nodes * GPUS)
         most_gpu_s = _bound_gpu_s(compressed, nodes * GPUS)
         shares = dict.fromkeys({arrival.user for arrival in arrivals}, 1.0)

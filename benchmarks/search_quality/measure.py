@@ -12,6 +12,7 @@ import json
 import time
 from collections.abc import Mapping, Sequence
 from functools import cache
+from itertools import product
 from math import comb, log, nan, sqrt
 from pathlib import Path
 from random import Random
@@ -24,7 +25,7 @@ from benchmarks.baseline_environments import FOLDER
 from benchmarks.harness import Report
 from benchmarks.search_quality.library_spaces import LIBRARY_PROBLEMS
 from benchmarks.search_quality.nas_bench_macro import QUERIES, search_randomly, search_with_policy
-from benchmarks.search_quality.search import ASHAS, SHORT_RUNS, SUPERNET, Row, count_flops, search, train
+from benchmarks.search_quality.search import ASHAS, DEFAULTS, SHORT_RUNS, SUPERNET, Row, count_flops, search, train
 from benchmarks.search_quality.spaces import PROBLEMS
 from ripieno.orchestrator.journal.code_version import hash_sources
 from ripieno.orchestrator.searching.space_parsing import read_space
@@ -39,6 +40,7 @@ LIBRARY = "transformers"
 LIBRARY_SEEDS = range(5)
 LIBRARY_EPOCHS = {"once": 4.0, "whole budget": BUDGET * 4.0}
 UNIFORM = {"uniformly scaled": "once", "uniformly scaled, trained twice as long": "whole budget"}
+LIBRARY_PARTS = {LIBRARY: {SUPERNET: "once", ASHAS[-1]: "once", **UNIFORM}, "defaults": {DEFAULTS: "once"}}
 MEASURED = (
     *("orchestrator/searching/**/*.py", "orchestrator/verbs/search/strategy/**/*.py", "trainers/**/*.py"),
     "benchmarks/search_quality/*.py",
@@ -74,18 +76,18 @@ def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Repor
             ]
         report.rows += [_summarize(f"{problem} {length}", method, rows, trained) for method, rows in results.items()]
         report.rows += random
-    for problem in () if quick else LIBRARY_PROBLEMS:
-        if part in f"{LIBRARY} {problem}":
+    for problem, (name, lengths) in () if quick else product(LIBRARY_PROBLEMS, LIBRARY_PARTS.items()):
+        if part in f"{name} {problem}":
             report.settings = {**report.settings, LIBRARY: {"seeds": len(LIBRARY_SEEDS), "epochs": LIBRARY_EPOCHS}}
-            _measure_library_model(problem, report)
+            _measure_library_model(problem, lengths, report)
     return report
 
 
-def _measure_library_model(problem: str, report: Report) -> None:
+def _measure_library_model(problem: str, lengths: Mapping[str, str], report: Report) -> None:
     """Compare the searches with the largest uniformly scaled model within the limit, which needs no search."""
     limit = LIBRARY_PROBLEMS[problem].limit
     assert limit is not None
-    for name, length in (dict.fromkeys((SUPERNET, ASHAS[-1]), "once") | UNIFORM).items():
+    for name, length in lengths.items():
         rows = [_run_job(Job(problem, length, BY_HAND if name in UNIFORM else name, seed)) for seed in LIBRARY_SEEDS]
         shares = [count_flops(LIBRARY_PROBLEMS[problem], row["config"]) / limit.flops for row in rows]
         assert max(shares) <= 1, f"{name} chose a model above the limit"

@@ -26,7 +26,8 @@ FORWARD = 1 / (3 * BATCH)  # a validation sample's cost in steps
 VALIDATION = SAMPLES[Split.VALIDATION] * FORWARD
 SHORT_RUN_STEPS, SHORT_RUN_SAMPLES, CANDIDATES = 20, 256, 4  # the defaults of AutoHAS with short runs
 SUPERNET, SHORT_RUNS, ASHAS = "autohas, supernet", "autohas, short runs", ("asha", "asha, tuned, with tpe")
-MIN_SHARE = 0.8  # of a limit on FLOPs, which the models of all searches must use
+DEFAULTS = "autohas, default settings"
+MIN_SHARE = 0.8  # of a limit on FLOPs, which the models of all other searches must use
 TUNED = {"first": 1 / 27, "eta": 3, "startup": 5, "validation_samples": 256}  # `first` is a share of one training
 
 
@@ -50,7 +51,9 @@ def search(problem: Problem, epochs: float, method: str, trainings: float, seed:
         update = CANDIDATES * (SHORT_RUN_STEPS + SHORT_RUN_SAMPLES * FORWARD + sharing)
         options = {"updates": max(1, int((trainings - 1) * total / update))}
     if problem.limit:
-        options["cost"] = {"flops": problem.limit.flops, "limit": True, "min_share": MIN_SHARE}
+        options["cost"] = {"flops": problem.limit.flops, "limit": True}
+        if method != DEFAULTS:
+            options["cost"]["min_share"] = MIN_SHARE
     spec = _make_spec(problem, epochs, seed, method={"autohas": options}, confirm={"top": 1})
     strategy, steps = next((run, steps) for run, steps in _run(spec) if run.final_selection.table.trials)
     policy = strategy.policy
