@@ -78,7 +78,7 @@ def _compare_fedlaw() -> list[str]:
     def format_mean(rule: str) -> str:
         return _format_mean([row["accuracy %"] for row in _find_rows("fedlaw_*-*-*", {"rule": rule})])
 
-    text = "**FedLAW**, as the default variant `fedlaw_checked`: accuracy in twelve federations, %"
+    text = "**A variant of FedLAW**, the default `fedlaw_checked`: accuracy in twelve federations, %"
     baseline = f"{format_mean('fine_tuning')} with FedAvg, fine-tuned on the server's data"
     return [_format_link(text, "aggregation", "accuracy-by-rule"), format_mean("fedlaw"), baseline]
 

@@ -236,7 +236,7 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
     )
     exchange_dtype: Literal["int32", "float32", "bfloat16"] = Field(
         default="int32",
-        description="data type in which the all-reduce sends gradients. float32 is DDP's sum, which is faster, and "
+        description="data type in which the all-reduce sends gradients. float32 is DDP's sum, with fewer passes, and "
         "bfloat16 also halves the traffic. Only with int32 can `ripieno replay` reproduce the weights exactly",
     )
     audit_every: int | None = Field(
