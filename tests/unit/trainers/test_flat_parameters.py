@@ -182,6 +182,6 @@ def test_extra_state_is_set_after_its_modules_buffers():
 
     plain = Averaging(1.0)
     plain.load_state_dict(Averaging(12.0).state_dict())
-    model = FlatModel(Averaging(1.0))
-    model.load(FlatModel(Averaging(12.0)).weights())
+    model = FlatModel(Averaging(1.0), torch.device("cpu"))
+    model.load(FlatModel(Averaging(12.0), torch.device("cpu")).weights())
     assert model.module.mean == plain.mean == 3
