@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 
 from ripieno.errors import LoopError
 from ripieno.orchestrator.own_loop.loading.data_comparison import compare_fingerprints, take_fingerprint
+from ripieno.orchestrator.own_loop.ranks import engine_link
 from ripieno.orchestrator.own_loop.ranks.start_prefix import open_start_store
 from ripieno.orchestrator.own_loop.replica.random_generators import RandomGenerators
 from ripieno.orchestrator.own_loop.script_lines import find_library, find_line
@@ -101,3 +102,13 @@ def test_a_replacement_draws_new_numbers_on_its_gpu():
         return torch.rand(4, device=standin.get_device()).tolist()
 
     assert draw() != draw()
+
+
+def test_a_rank_that_does_not_report_yet_stops_only_once_the_engine_has_its_steps(monkeypatch):
+    unreported = [1, 2, 3]
+    link = object.__new__(engine_link.EngineLink)
+    link._rank = SimpleNamespace(steps=SimpleNamespace(records=unreported))
+    link._terms = engine_link.RankTerms(reports=False)
+    monkeypatch.setattr(engine_link, "sleep", lambda _: unreported.pop())
+    link._flush()
+    assert not unreported

@@ -251,8 +251,9 @@ class EngineLink:
             self._invited.set()
 
     def _flush(self) -> None:
+        """Wait until the engine has all steps. Every rank does, since the engine may have yet to choose a reporter."""
         ends_s = perf_counter() + FLUSH_S
-        while self._terms.reports and self._rank.steps.records and perf_counter() < ends_s:
+        while self._rank.steps.records and perf_counter() < ends_s:
             self._due_s = 0.0
             sleep(POLL_S)
 
