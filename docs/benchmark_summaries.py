@@ -85,12 +85,13 @@ def _compare_fedlaw() -> list[str]:
 
 def _compare_autohas() -> list[str]:
     def format_mean(method: str) -> str:
-        rows = _find_rows("search_quality_transformers", {"method": method})
+        rows = _find_rows("search_quality_*", {"method": method})
         return _format_mean([accuracy for row in rows for accuracy in row["by seed"]])
 
-    text = "**AutoHAS**: accuracy of a ViT and a ResNet under a FLOPs limit, with `min_share: 0.8`, %"
+    text = "**AutoHAS**: accuracy of a ViT and a ResNet under a FLOPs limit, %"
     baseline = f"{format_mean('uniformly scaled, trained twice as long')} with uniform scaling and no search"
-    return [_format_link(text, "search", "autohas-on-transformers-models"), format_mean("autohas, supernet"), baseline]
+    link = _format_link(text, "search", "autohas-on-transformers-models")
+    return [link, format_mean("autohas, default settings"), baseline]
 
 
 def _compare_merging() -> list[str]:

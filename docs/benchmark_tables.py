@@ -489,8 +489,9 @@ TABLES: Mapping[str, Callable[[], str]] = {
         pivot=("setting", with_error("accuracy %", "±")),
     ),
     "search_transformers": Table(
-        "search_quality --part transformers", "search_quality_transformers", {"Method": "method"},
-        pivot=("model", with_error("accuracy %", "±")), note="It used one thread, beside other work.",
+        "search_quality --part transformers", "search_quality_defaults search_quality_transformers",
+        {"Method": "method"}, pivot=("model", with_error("accuracy %", "±")),
+        note="The first row is `--part defaults`. Each used one thread, beside other work.",
     ),
     "search_macro": Table(
         "search_quality --part none --traces FOLDER", "search_quality_macro", {"Method": "method"}, having="table",
@@ -604,11 +605,11 @@ TABLES: Mapping[str, Callable[[], str]] = {
         note=POLLUX_FOLDER,
     ),
     "philly": Table(
-        "scheduler --part philly --traces FOLDER", "scheduler_philly_*",
+        "scheduler --quick --part philly --traces FOLDER", "scheduler_philly",
         {"Load": lambda row: str(row["load"]), "Policy": "policy", "Mean wait, min": scaled("mean wait, s", 60),
          "p99 wait, min": scaled("p99 wait, s", 60), "Mean completion, h": scaled("mean completion, s", 3600),
          "Preemptions": "stopped"},
-        where=lambda row: row["policy"] != "backfill", note=POLLUX_FOLDER,
+        note=POLLUX_FOLDER,
     ),
     "scheduler_faults": Table(
         "scheduler --part faults --traces FOLDER", "scheduler_faults",
