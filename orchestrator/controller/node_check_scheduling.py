@@ -55,7 +55,7 @@ class NodeChecks:
         self._started_s: dict[str, float] = {}  # by node: the start of its last finished check
         self._ended_s: dict[str, float] = {}
         self._driver_faults = set[str]()
-        self._computed = set[str]()  # nodes whose GPUs a probe of this controller has had
+        self._computed = set[str]()  # nodes on which this controller has tried the full probe
         self._asked_s: dict[str, float] = {}  # by the key of an engine's question
 
     def discard(self, name: str) -> None:
@@ -130,7 +130,7 @@ class NodeChecks:
                 self._running[request.name] = _Check(request, now_s, report)
 
     def _list_controls(self, present: Mapping[str, NodeRecord]) -> set[str]:
-        """Return the idle nodes that have yet to show whether a failing probe fails everywhere."""
+        """While the probe fails somewhere, return its control group: the idle nodes that it has not computed on."""
         if not any(GPU_PROBE in record.health.failures for record in present.values()):
             return set()
         unknown = present.keys() - self._computed - self._running.keys()

@@ -60,8 +60,10 @@ class TrainedParameters:
                     sources.append(part.view(storage.shape) if row is None else part)
             torch._foreach_copy_(into, sources, non_blocking=self._device.type != "cpu")
         if version is None or version is not self._version:  # else a modification of `flat` would become the reference
-            is_comparable = self._device.type == "cpu" and not self._views
-            self._sums = None if is_comparable else self._sum_bits() if sums is None else sums
+            if self._device.type == "cpu" and not self._views:
+                self._sums = None
+            else:
+                self._sums = self._sum_bits() if sums is None else sums
         self._version = version
 
     def align(self, flat: Tensor) -> Tensor:
