@@ -63,6 +63,18 @@ def test_sharded_workers_train_as_plain_ones_and_replay_bit_for_bit(tmp_path, tr
     assert ganged.metrics["test_loss"] == pytest.approx(alone.metrics["test_loss"], rel=1e-3)
 
 
+@pytest.mark.soak
+@SHARDING
+def test_sharded_workers_train_as_plain_ones_with_a_float32_sum(tmp_path, trainer):
+    train = {"workers": 2, "batch_size": 5, "quorum": "full", "clip_norm": 0.3}
+    spec = make_spec(tmp_path, "Tiny", trainer=trainer, exchange_dtype="float32", **train)
+    ganged = start(spec, open_pool=forked, observers=[watcher := Watcher()])
+    watcher.require_equal_replicas()
+    assert {result.metrics["sharded"] for result in watcher.answers("join")} == {1.0}
+    alone = start(make_spec(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
+    assert ganged.metrics["test_loss"] == pytest.approx(alone.metrics["test_loss"], rel=1e-4)
+
+
 @pytest.mark.parametrize("trainer", ["fsdp", soak({"deepspeed": {"stage": 3}})])
 def test_a_single_sharded_worker_sends_only_snapshots_and_resumes_with_another_number_of_ranks(tmp_path, trainer):
     train, stop, watcher = {"workers": 1, "batch_size": 6, "epochs": 2}, StopAfterRounds(5), Watcher()

@@ -25,7 +25,7 @@ from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings
 from ripieno.trainers import Context, Split
 from ripieno.trainers.operations.all_reduce_replica import Replica
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
-from tests.support.digits_runs import StopAfter, digits_spec
+from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 from tests.support.digits_task import Digits
 from tests.support.fork_server import get_fork_server
 
@@ -217,3 +217,26 @@ def test_a_floating_point_exchange_trains_and_replays_decisions_only(tmp_path, d
     watcher.require_equal_replicas()
     again = replay(outcome.folder)
     assert (outcome.outcome, again.same, again.exact) == ("done", True, False)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("victims", [["worker-1"], ["worker-0", "worker-1", "worker-2"]], ids=["one", "all"])
+def test_a_float32_run_with_killed_workers_and_a_resume_ends_with_the_weights_of_an_exact_one(tmp_path, victims):
+    options = {"task": "tests.support.digits_task:Digits", "gradients_per_round": 3, "epochs": 4, "optimizer": GENTLE}
+    workers = Workers()
+    alive = list(victims)
+
+    def kill(round_):
+        while round_ >= 3 and alive:
+            os.kill(workers.pids()[alive.pop()], signal.SIGKILL)
+
+    watcher = Watcher(kill)
+    stop = StopAfterRounds(16)
+    spec = make_spec(tmp_path, exchange_dtype="float32", **options)
+    first = start(spec, open_pool=workers.open_pool, observers=[watcher, stop], stop=stop)
+    assert first.outcome == "interrupted"
+    assert set(watcher.left) == set(victims)
+    shutil.rmtree(get_shared_memory_path(first.folder), ignore_errors=True)
+    resumed = resume(first.folder, open_pool=Workers().open_pool)
+    exact = start(make_spec(tmp_path, **options), open_pool=open_inline_pool)
+    torch.testing.assert_close(*(load_file(run.folder / "model.safetensors") for run in (resumed, exact)))
