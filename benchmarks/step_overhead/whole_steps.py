@@ -88,7 +88,7 @@ def count_steps() -> Report:
 
 
 def count_step(folder: Path, model: str, system: str) -> dict[str, object]:
-    """Return a row with the median counts of a worker's steps."""
+    """Return a row with the median counts of a worker's steps, and their peak memory."""
     passes = _train(folder, model, system, COUNTED_STEPS, on_gpu=True)
     parameters = sum(parameter.numel() for parameter in MODELS[model]().parameters())
     used = {name: median_low(after[name] - before[name] for before, after in pairwise(passes)) for name in COUNTERS}
@@ -100,7 +100,7 @@ def count_step(folder: Path, model: str, system: str) -> dict[str, object]:
         "written, B/parameter": used["written_bytes"] / parameters,
         "collectives": used["collectives"],
         "waits": used["syncs"],
-        "peak, B/parameter": median_low(record["peak_bytes"] for record in passes[1:]) / parameters,
+        "peak, B/parameter": max(record["peak_bytes"] for record in passes[1:]) / parameters,
     }
 
 

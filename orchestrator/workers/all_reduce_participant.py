@@ -11,7 +11,7 @@ dropped gradient is then interrupted at its next micro-batch.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
 from math import inf
@@ -177,8 +177,9 @@ class Member:
             if isinstance(error, SharedMemoryFull) or is_shutdown_request(error):
                 raise
             self._may_overlap &= not isinstance(error, OverlapUnsafe)
-            gradient.fail(failed := WorkFailed(classify_error(error)))
-            raise failed from error
+            failure = classify_error(error)
+            gradient.fail(WorkFailed(failure))  # not the raised one, whose traceback refers to the gradient
+            raise WorkFailed(failure) from error
 
     @contextmanager
     def _finish_on_device(self) -> Iterator[None]:
@@ -202,8 +203,11 @@ class Member:
             return metrics if injected_slowdown.sleep(delay_s, self._session.interrupted) else {}
 
         def run() -> None:
-            with suppress(WorkFailed, SharedMemoryFull):  # the lease reports it
+            try:
                 votes.run(own, compute)
+            except (WorkFailed, SharedMemoryFull) as error:
+                # `own` keeps the error for the lease's report. Its frames would keep the activations allocated.
+                error.__traceback__ = error.__cause__ = error.__context__ = None
 
         self._session.post_job(run, lambda: own.dropped and work.late is Late.INTERRUPT)
 
@@ -399,15 +403,16 @@ class Member:
 
         The timeout runs from the start, or from `since_s()` if that is later.
         """
-        group, ended = self._group, list[tuple[Any, BaseException | None]]()
+        group = self._group
+        ended: list[Any] = []  # the result or a Failure; an exception's frames would keep the replica allocated
 
         def run() -> None:
             try:
                 with self._use_stream(wait=wait):
                     result = operation(group)
-                ended.append((result, None))
+                ended.append(result)
             except BaseException as error:
-                ended.append((None, error))
+                ended.append(_classify(error))
             self._wake.set()
 
         Thread(target=run, name="exchange", daemon=True).start()
@@ -418,10 +423,11 @@ class Member:
         late = ExchangeAborted(
             f"the other workers did not respond within {timeout_s:g} s; Ripieno retries a few times before giving up"
         )
-        result, error = ended[0] if ended else (None, late if self._queue.empty() else WorkFailed(ABORTED))
-        if error is not None:
+        unfinished = _classify(late) if self._queue.empty() else ABORTED
+        result = ended[0] if ended else unfinished
+        if isinstance(result, Failure):
             self._leave_group()
-            raise error
+            raise WorkFailed(result)
         return result
 
     def _leave_group(self) -> None:

@@ -154,7 +154,9 @@ class LeaseLoop:
                 f"the optimizer step has taken over {limit_s:.3g} s; check it and the task for hangs"
             )
         self._changing.release()
-        return self._error
+        error = self._error
+        self._error = None  # its frames hold the replica
+        return error
 
     def finish(self) -> BaseException | None:
         """Drop the gradients of an open step. Return the error of this member's gradient, if one has failed."""

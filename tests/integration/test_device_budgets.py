@@ -1,5 +1,6 @@
 """Budgets per step for bytes to and from the device, synchronizations and peak memory, on the stand-in."""
 
+import gc
 import os
 from functools import partial
 
@@ -151,11 +152,33 @@ def test_work_of_several_steps_moves_the_model_once_and_then_only_batches(kind, 
     assert used[2].to_host_bytes <= up * size + SCALARS
 
 
-def train(folder, gpu, task="tests.support.device_usage_task:Layers", **options):
+class Hooked(Layers):
+    """Its model is in a reference cycle."""
+
+    def model(self, **arguments):
+        model = super().model(**arguments)
+        model.register_forward_pre_hook(lambda *_: model.zero_grad())
+        return model
+
+
+@pytest.mark.parametrize("task", [Layers, Hooked])
+def test_trials_leave_no_model_on_the_device(task):
+    context = Context(task(), 0, standin.get_device())
+    gc.disable()
+    peaks = []
+    for first, depth in enumerate([4, 4, 4, 3, 4, 4]):
+        with standin.measure() as used:
+            run_kind("trial", {}, make_work("trial", {"depth": depth}, 1) | {"first": first}, context)
+        peaks.append(used.peak_bytes)
+    assert max(peaks[2:]) <= peaks[1]
+
+
+def train(folder, gpu, task="tests.support.device_usage_task:Layers", inject=None, **options):
     spec = {
         "task": task,
         "train": {"epochs": 0.5, "batch_size": BATCH, "optimizer": ADAMW, "evaluate_every": {"epochs": 9}, **options},
         "resources": {"per_worker": {"gpu": gpu}},
+        "inject": inject or {},
         "tracking": {"enabled": False},
         "state": str(folder),
     }
@@ -201,6 +224,20 @@ def test_a_step_of_the_collective_exchange_moves_only_the_batch(tmp_path, option
         assert step.syncs <= syncs
         assert models is None or step.peak_bytes <= models * WIDE_BYTES
     assert on_device.weights_sha256 == train(tmp_path / "runs", 0, **options, exchange="collective").weights_sha256
+
+
+@pytest.mark.parametrize(
+    ("quorum", "inject"),
+    [("full", None), ({"static": {"k": 1}}, {"slow": {"worker": 1, "factor": 2}})],
+    ids=["counted", "dropped"],
+)
+def test_the_memory_of_an_overlapped_pass_is_freed_without_the_garbage_collector(tmp_path, quorum, inject):
+    (usage := tmp_path / "usage").mkdir()
+    os.environ[USAGE] = str(usage)
+    outcome = train(tmp_path / "runs", 1, inject=inject, workers=2, min_workers=2, model=WIDE, quorum=quorum, epochs=1)
+    assert any(worker.late for worker in outcome.workers) == bool(inject)
+    # Weights, two moments, the gradient, the mean, the buckets in flight, and the optimizer's temporaries.
+    assert max(step.peak_bytes for step in read_steps(usage)) <= 8.5 * WIDE_BYTES
 
 
 def test_faults_detected_at_the_all_reduce_never_reach_the_weights(tmp_path):

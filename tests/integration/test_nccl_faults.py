@@ -22,7 +22,7 @@ from ripieno.trainers.gradient_exchange.process_group import Group
 from tests.integration.test_collective_processes import Watcher
 from tests.support import standin
 from tests.support.device_usage_task import FAULTS
-from tests.support.nccl_fault_tasks import FAULT
+from tests.support.nccl_fault_tasks import FAULT, GARBAGE, WIDTH
 from tests.support.soak_marks import soak_only
 from tests.support.standin import nccl, streams
 
@@ -210,6 +210,17 @@ def test_survivors_train_on_to_the_weights_of_a_run_without_faults(tmp_path, fau
 
 
 @pytest.mark.parametrize(
+    ("fault", "options"), [("garbage", {}), ("backward", {}), pytest.param("garbage", SHARDED, marks=pytest.mark.soak)]
+)
+def test_a_failed_step_leaves_no_gradient_on_the_device(tmp_path, fault, options):
+    garbage = tmp_path / "garbage"
+    os.environ[GARBAGE] = str(garbage)
+    _, watcher = train(tmp_path, fault, **options)
+    assert any(result.failure for result in watcher.results)
+    assert max(map(int, garbage.read_text().split())) < WIDTH**2
+
+
+@pytest.mark.parametrize(
     "options",
     [
         {"model": {"variant": "frozen tied"}},
@@ -219,6 +230,8 @@ def test_survivors_train_on_to_the_weights_of_a_run_without_faults(tmp_path, fau
             {"model": {"variant": "norm"}, "average": "ema", "clip_norm": 1.0},
             {"model": {"variant": "norm"}, "fault": "death", "average": {"lawa": {"every": {"rounds": 1}}}},
             {"local_steps": 2},
+            {"model": {"variant": "unused"}, "exchange_dtype": "float32"},
+            {"model": {"variant": "norm"}, "fault": "death", "exchange_dtype": "float32"},
             {"gradients_per_round": 4, "precision": "bfloat16", "exchange_dtype": "bfloat16"},
         ),
     ],

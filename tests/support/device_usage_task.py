@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 from contextlib import suppress
@@ -29,6 +30,7 @@ WIDTH = 64
 class Meter(nn.Module):
     def forward(self, inputs):
         if self.training and not inputs.is_cpu and USAGE in os.environ:
+            gc.disable()  # memory in reference cycles must show in the peak
             with Path(os.environ[USAGE], str(os.getpid())).open("a") as file:
                 print(json.dumps(vars(standin.state.total)), file=file)
             torch.accelerator.reset_peak_memory_stats()

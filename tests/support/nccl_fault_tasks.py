@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 from functools import cache, partial
@@ -19,6 +20,9 @@ from tests.support.digits_task import Digits
 from tests.support.standin import nccl, streams
 
 FAULT = "RIPIENO_TEST_NCCL_FAULT"
+GARBAGE = "RIPIENO_TEST_GARBAGE"
+"""Environment variable: a file to which each pass adds the device bytes that it has found in reference cycles."""
+
 WIDTH = 768  # enough for the exchange to overlap with backward
 STALL_S = 8
 
@@ -63,6 +67,20 @@ def _inject(fault: str) -> None:
         nccl.ProcessGroupNCCL.finish = finish
 
 
+def _record_garbage() -> None:
+    gc.disable()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    gc.collect()
+    size = sum(item.nbytes for item in gc.garbage if type(item) is torch.Tensor and not item.is_cpu)
+    with Path(os.environ[GARBAGE]).open("a") as file:
+        print(size, file=file)
+
+
+def _fail_backward(_) -> None:
+    if next(_passes) == 4 and claim("backward"):
+        raise ArithmeticError("injected")
+
+
 class Net(nn.Module):
     def __init__(self, variant: str) -> None:
         super().__init__()
@@ -74,8 +92,12 @@ class Net(nn.Module):
             self.layers[2].weight = self.layers[1].weight
         if "norm" in variant:
             self.layers.insert(1, nn.BatchNorm1d(WIDTH))
+        if os.environ.get(FAULT) == "backward":
+            self.layers[0].weight.register_post_accumulate_grad_hook(_fail_backward)
 
     def forward(self, inputs):
+        if GARBAGE in os.environ:
+            _record_garbage()
         for layer in self.layers:
             inputs = layer(inputs.tanh())
         if os.environ.get(FAULT) == "stall" and inputs.requires_grad and next(_passes) == 5 and claim("stall"):

@@ -282,7 +282,7 @@ class ShardedReplica:
                     torch.accelerator.set_device_index(self._ranks.device)
                 ended.append(operation(group))
             except Exception as error:
-                ended.append(error)
+                ended.append(ExchangeAborted(str(error)))  # without the frames, which hold the shards
 
         thread, ends_s = Thread(target=run, name="exchange", daemon=True), monotonic() + params["timeout_s"]
         thread.start()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from copy import copy
 from threading import Condition, RLock
 
 import torch
@@ -21,13 +22,15 @@ class LocalGradient:
     On an accelerator, `wait` returns when the kernels have run, not when they are queued. A stream that waited for
     them instead could not give up, so a slow GPU would hold up the all-reduce on all members.
 
+    It must not be part of a reference cycle, which would keep its memory until a garbage collection.
+
     Attributes:
         tensors: Flat gradient of each trainable parameter; None if it is unused or not computed yet.
         flat: After `finish_from`, the vector that `tensors` are views of.
         buffers: The model's buffers after the pass, once it has finished.
         metrics: Metrics that are known only after the pass.
         unread: Scalars of a pass that was counted before its end. They are still on the device.
-        verify: Takes the values of `unread` and sets `metrics`. Raises if the gradient must not be used.
+        verify: Takes this gradient and the values of `unread`, and sets `metrics`. Raises if it must not be used.
         dropped: No step will use this gradient, so its backward pass may stop.
         timeout_s: The time limit of `wait`, or None.
         may_withdraw: `wait` and `check` store an error in `withdrawn` instead of raising it, so that the peers can
@@ -40,7 +43,7 @@ class LocalGradient:
         self.buffers: Tensors = {}
         self.metrics: dict[str, float] = {}
         self.unread: Mapping[str, Scalar] = {}
-        self.verify: Callable[[Mapping[str, float]], None] = lambda values: None
+        self.verify: Callable[[LocalGradient, Mapping[str, float]], None] = lambda gradient, values: None
         self.dropped = False
         self.timeout_s: float | None = None
         self.may_withdraw = False
@@ -116,7 +119,7 @@ class LocalGradient:
 
     def check(self, values: Mapping[str, float]) -> None:
         """Call `verify`."""
-        self._guard(lambda: self.verify(values))
+        self._guard(lambda: self.verify(self, values))
 
     def _guard(self, call: Callable[[], None]) -> None:
         try:
@@ -125,7 +128,7 @@ class LocalGradient:
         except Exception as error:
             if not self.may_withdraw:
                 raise
-            self.withdrawn = error
+            self.withdrawn = error.with_traceback(None)
 
     def _wait(self, missing: list[int] | None) -> None:
         def ready() -> bool:
@@ -136,7 +139,7 @@ class LocalGradient:
             self._awaited |= {number for number in missing or () if self.tensors[number] is None}
             is_queued = self._changed.wait_for(ready, self.timeout_s)
             if self._error is not None:
-                raise self._error
+                raise copy(self._error)
         events = [self._end] if missing is None else [self._events.get(n, self._end) for n in missing]
         if not (is_queued and all(wait_for_event(event, self.timeout_s) for event in events if event is not None)):
             raise BackwardTimeout(

@@ -74,18 +74,20 @@ def stream_gradient(
             announce(rewards | make_metrics(step, result, 0.0))
             stopwatch = Stopwatch(context.device)
 
-    def verify(values: Mapping[str, float]) -> None:
-        if not gradient.dropped:
+    def verify(checked: LocalGradient, values: Mapping[str, float]) -> None:
+        if not checked.dropped:
             model.require_unmodified(values)
         require_finite({"loss": result.loss, "norm2": values["norm2"]}, request.epoch, request.block)
-        gradient.metrics = {"norm2": values["norm2"], **({"backward_s": stopwatch.read_s()} if stopwatch else {})}
+        checked.metrics = {"norm2": values["norm2"], **({"backward_s": stopwatch.read_s()} if stopwatch else {})}
 
     step.before_last = before_last_backward if announce is not None and step.precision != "float16" else None
     model.load(weights, share=True, sums=checksums.sum_parameters(weights, model.layout) if checksums else None)
     rewards = select_subnet(request.subnet, model, context)
     with request.get_rng_context(context).randomness(), ExitStack() as hooks:
-        result = step.compute_gradient(indices)
-    step.before_last = None  # breaks a reference cycle
+        try:
+            result = step.compute_gradient(indices)
+        finally:
+            step.before_last = None  # breaks a reference cycle
     scalars = result.measured or step.measure()
     buffers, tensors = {name: buffer.clone() for name, buffer in model.buffers()}, model.take_gradients()
     postponed = stopwatch is not None and context.device.type != "cpu"
@@ -96,7 +98,7 @@ def stream_gradient(
         gradient.unread, gradient.verify = scalars, verify
         model.postpone_check()
     else:
-        verify(values)
+        verify(gradient, values)
     publisher.require_unchanged(tensors)
     gradient.finish(tensors, buffers)
     return rewards | make_metrics(step, result, values["norm2"])

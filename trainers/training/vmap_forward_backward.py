@@ -56,7 +56,6 @@ class StackedPasses:
         self._buffers = {name: buffer.clone() for name, buffer in model.buffers()}
         self.statistics = {name: torch.stack([self._buffers[name]] * clients) for name in list_statistics(model)}
         self._names += [f"module.{name.removeprefix(BUFFER)}" for name in self.statistics]
-        self._vmapped_loss = vmap(self._compute_loss, in_dims=(0, 0, None), randomness="different")
         self._loss_module = LossModule(task, model.module)
 
     def gradients(
@@ -75,8 +74,9 @@ class StackedPasses:
         """
         rows = copy_to_device(torch.tensor(clients), parameters[0].device) if self.statistics else None
         statistics = [stacked[rows] for stacked in self.statistics.values()]
+        compute_losses = vmap(self._compute_loss, in_dims=(0, 0, None), randomness="different")
         try:
-            means, weights = self._vmapped_loss([*parameters, *statistics], batches, samples)
+            means, weights = compute_losses([*parameters, *statistics], batches, samples)
             gradients = torch.autograd.grad(means.sum(), list(parameters), allow_unused=True)
         except (MemoryError, torch.OutOfMemoryError):
             raise

@@ -28,6 +28,7 @@ from ripieno.trainers.errors import LabelsMissing, SamplesMissing
 from ripieno.trainers.mixed_precision import autocast
 from ripieno.trainers.model_execution_options import Precision
 from ripieno.trainers.model_interface import ModelInterface
+from ripieno.trainers.models.discarded_models import DiscardedModels
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.models.model_construction import build_model
 from ripieno.trainers.models.sharded_model_metadata import Outline, build_outline, build_without_values
@@ -145,6 +146,7 @@ class Context:
     loaded: LoadedBatches = field(default_factory=LoadedBatches)
     _run_seed: int | None = None  # set if `seed` differs from the run's seed
     _models: SingleItemCache[FlatModel] = field(default_factory=SingleItemCache)
+    _discarded: DiscardedModels = field(default_factory=DiscardedModels)
     _outlines: SingleItemCache[Outline] = field(default_factory=SingleItemCache)
     _keepable: set[str] = field(default_factory=set)
     _steppers: SingleItemCache[Stepper] = field(default_factory=SingleItemCache)
@@ -184,6 +186,7 @@ class Context:
 
     def model(self, arguments: Mapping[str, Any]) -> FlatModel:
         """Return the cached model for these arguments (see `build_model`), with whichever weights were last loaded."""
+        self._discarded.collect()
         return self._models.get(_make_cache_key(arguments), lambda: self._build_flat_model(arguments, self.run_seed))
 
     def outline(self, arguments: Mapping[str, Any]) -> Outline:
@@ -217,8 +220,12 @@ class Context:
             self._keepable.add(key)
 
     def _build_flat_model(self, arguments: Mapping[str, Any], seed: int) -> FlatModel:
+        self._discarded.collect()
         with seed_shared_rngs(seed, self.device):
-            return FlatModel(build_model(self.task, arguments), self.device)
+            model = FlatModel(build_model(self.task, arguments), self.device)
+        if self.device.type != "cpu":
+            self._discarded.watch(model)
+        return model
 
     def stepper(self, arguments: Mapping[str, Any], optimizer: Mapping[str, Any]) -> Stepper:
         """Return the cached optimizer over that model's flat parameters. Raises OptimizerInvalid."""
