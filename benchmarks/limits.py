@@ -31,9 +31,11 @@ EXTRA_WORK = (  # one more pass over float32 parameters would add 4 bytes
     ("exact all-reduce", "read, B/parameter", "bytes read per parameter", 54),
     ("exact all-reduce", "written, B/parameter", "bytes written per parameter", 25),
     ("exact all-reduce", "collectives", "collectives", 15),
+    ("exact all-reduce", "peak, B/parameter", "peak bytes per parameter", 6),
     ("float32 all-reduce", "read, B/parameter", "bytes read per parameter", 28),
     ("float32 all-reduce", "written, B/parameter", "bytes written per parameter", 8),
     ("float32 all-reduce", "collectives", "collectives", 7),
+    ("float32 all-reduce", "peak, B/parameter", "peak bytes per parameter", 6),
 )
 
 
