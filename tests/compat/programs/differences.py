@@ -76,7 +76,7 @@ NOT_PROMISED = (
     ),
     Difference(
         "5b17cb43 .*test_unsupported_platforms.py::.*(darwin|an_import_raises)",
-        "not enough values to unpack|_scproxy",
+        "(not enough|too many) values to unpack|_scproxy",
         "It expects the refusal of macOS, where the client now works.",
     ),
     Difference(
