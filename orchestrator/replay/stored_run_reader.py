@@ -18,7 +18,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.environment_section import Environment
 from ripieno.orchestrator.spec.multi_stage_specs import find_model_stage, list_stage_names
 from ripieno.orchestrator.spec.stored_spec_loading import NewerBehavior, parse_stored
-from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.run_folder import SCRIPT_TASKS, RunFolder
 
 
 class RecordedRun(NamedTuple):
@@ -68,10 +68,19 @@ def read_run(folder: Path) -> RecordedRun:
         raise JournalDamaged(str(files.journal), 0, f"this version cannot read the run's spec: {reason}") from None
     if journal.is_first_release():
         started = complete_start_record(started)
-    start_folder, *paths = (str(files.path / path) for path in (started.folder, *started.paths))
+    start_folder, *paths = (str(_locate_folder(files, path)) for path in (started.folder, *started.paths))
     return _apply_resubmission(
         RecordedRun(files, journal, started._replace(folder=start_folder, paths=tuple(paths)), spec)
     )
+
+
+def _locate_folder(files: RunFolder, recorded: str) -> Path:
+    """Return where a recorded folder is now. A script's or notebook's task moves with the state folder."""
+    folder = files.path / recorded
+    if folder.parent.name != SCRIPT_TASKS or os.path.isdir(folder):
+        return folder
+    moved = files.state / SCRIPT_TASKS / folder.name
+    return moved if os.path.isdir(moved) else folder
 
 
 def _apply_resubmission(run: RecordedRun) -> RecordedRun:

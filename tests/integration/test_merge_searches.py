@@ -258,3 +258,23 @@ def test_a_reference_passes_paths_but_no_labels(with_tune):
         with pytest.raises(BadInput, match=f"label.*{label}"):
             merge(factory)
     assert_is_mean(ripieno.load(merge(build_with_path).run), [2, 5])
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "folder", "state"),
+    [("first/runs", "first/kept", "first", "kept"), ("first", "second", "second", "runs")],
+    ids=["state folder", "project"],
+)
+def test_a_scripts_merge_loads_and_replays_after_a_move(tmp_path, monkeypatch, old, new, folder, state):
+    (tmp_path / "first").mkdir()
+    monkeypatch.chdir("first")
+    Path("script.py").touch()
+    for file in ("a.pt", "b.pt"):
+        torch.save(build_trained(5).state_dict(), file)
+    outcome = ripieno.merge(["a.pt", "b.pt"], partial(build, 5), DATA, method="uniform", **UNTRACKED)
+    (task,) = Path("runs/_tasks").iterdir()
+    sys.modules.pop(task.name, None)
+    (tmp_path / old).rename(tmp_path / new)
+    monkeypatch.chdir(tmp_path / folder)
+    torch.testing.assert_close(ripieno.load(outcome.run, state=state)(INPUTS), build_trained(5)(INPUTS))
+    assert ripieno.replay(outcome.run, state=state).same
