@@ -28,8 +28,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", ALL)]
 TESTS = Path(__file__).parents[1]
 QUICK_S = 6.0  # the recorded seconds of the programs that always run, for each release
 PARTS = 7
-NEEDS_OUTSIDE_RESOURCES = re.compile(r"arrow/|chat/|fine_tuning/|multi_node/|sites")
-"""Examples that need prepared files, the Hugging Face Hub, a cluster or sites."""
+NEEDS_OUTSIDE_RESOURCES = re.compile(r"arrow/|chat/|fine_tuning/|multi_node/|sites|parallel_runs/ensemble")
+"""Examples that need prepared files, the Hugging Face Hub, a cluster, sites or other runs."""
 
 
 def unpack_programs(release, folder):

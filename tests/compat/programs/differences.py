@@ -75,6 +75,11 @@ NOT_PROMISED = (
         "It expects the refusal of pbt for a function, which now works once it has a length.",
     ),
     Difference(
+        r"5b17cb43 .*test_a_bad_spec_is_rejected_by_key\[search3-",
+        "DID NOT RAISE SpecInvalid",
+        "It expects the refusal of `confirm` for a function, which now works.",
+    ),
+    Difference(
         "5b17cb43 .*test_unsupported_platforms.py::.*(darwin|an_import_raises)",
         "(not enough|too many) values to unpack|_scproxy",
         "It expects the refusal of macOS, where the client now works.",
