@@ -77,10 +77,10 @@ def read_run(folder: Path) -> RecordedRun:
 def _locate_folder(files: RunFolder, recorded: str) -> Path:
     """Return where a recorded folder is now. A script's or notebook's task moves with the state folder."""
     folder = files.path / recorded
-    if folder.parent.name != SCRIPT_TASKS or os.path.isdir(folder):
+    if folder.parent.name != SCRIPT_TASKS or os.path.lexists(folder):
         return folder
     moved = files.state / SCRIPT_TASKS / folder.name
-    return moved if os.path.isdir(moved) else folder
+    return moved if os.path.lexists(moved) else folder
 
 
 def _apply_resubmission(run: RecordedRun) -> RecordedRun:
