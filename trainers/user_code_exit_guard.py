@@ -33,13 +33,15 @@ def intercept_exits() -> Iterator[None]:
     Cost: 2 µs.
     """
     end, pid = os._exit, os.getpid()
+    is_main = current_thread() is main_thread()  # overlapping blocks of two threads would restore the wrong function
 
     def raise_exit(status: int) -> NoReturn:
         if os.getpid() != pid or current_thread() is not main_thread() or _is_handler(sys._getframe().f_back):
             end(status)
         raise ProcessExit(status)
 
-    os._exit = raise_exit
+    if is_main:
+        os._exit = raise_exit
     try:
         yield
     except BaseException as error:
@@ -47,7 +49,8 @@ def intercept_exits() -> Iterator[None]:
             end(_get_exit_status(error))
         raise
     finally:
-        os._exit = end
+        if is_main:
+            os._exit = end
         if os.getpid() != pid:
             end(0)
 

@@ -6,6 +6,8 @@ import os
 import signal
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import pytest
 
@@ -59,6 +61,28 @@ def test_os_exit_raises_in_this_process_and_exits_a_forked_child() -> None:
     assert os.waitstatus_to_exitcode(status) == 4
     assert os._exit is end
     assert not is_shutdown_request(caught.value)
+
+
+@pytest.mark.parametrize("main_enters_first", [True, False])
+@pytest.mark.parametrize("main_leaves_first", [True, False])
+def test_blocks_of_two_threads_may_overlap(monkeypatch, main_enters_first, main_leaves_first):
+    """A late worker computes in one thread while another applies the step that skipped it."""
+    exits = []
+    monkeypatch.setattr(os, "_exit", exits.append)
+    ours, theirs = ExitStack(), ExitStack()
+    with ThreadPoolExecutor(1) as thread:
+        if main_enters_first:
+            ours.enter_context(intercept_exits())
+        thread.submit(theirs.enter_context, intercept_exits()).result()
+        if not main_enters_first:
+            ours.enter_context(intercept_exits())
+        if not main_leaves_first:
+            thread.submit(theirs.close).result()
+        with ours, pytest.raises(ProcessExit):
+            os._exit(3)
+        thread.submit(theirs.close).result()
+    os._exit(4)
+    assert exits == [4]
 
 
 def returns() -> None: ...
