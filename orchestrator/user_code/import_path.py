@@ -10,9 +10,10 @@ import json
 import os
 import sys
 import sysconfig
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
+from importlib.machinery import PathFinder
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
@@ -58,8 +59,47 @@ def import_temporarily(folder: Path) -> Iterator[None]:
                     del sys.modules[name]
 
 
+@contextmanager
+def keep_import_priority() -> Iterator[None]:
+    """Put the caller's folders first again after a block that may import another project's `task.py`.
+
+    The block's folders stay behind them, since a model that it has built may import more later.
+    """
+    path = [*sys.path]
+    imported = {*sys.modules}
+    try:
+        yield
+    finally:
+        if sys.path != path:
+            added = [folder for folder in sys.path if folder not in path]
+            sys.path[:] = [folder for folder in path if folder in sys.path]
+            for folder in added:
+                add_package_path(folder)
+            names = {*sys.modules} - imported
+            shadowing = {name for name in names if "." not in name and _shadows_user_module(name, path)}
+            for name in names:
+                if name.partition(".")[0] in shadowing:
+                    sys.modules.pop(name, None)
+
+
+def _shadows_user_module(name: str, path: Sequence[str]) -> bool:
+    """Return whether an imported module of a user is not the one that `path` has under its name."""
+    wanted = PathFinder.find_spec(name, [folder for folder in path if is_user_path(str(folder))])
+    present = None if wanted is None else getattr(sys.modules.get(name), "__spec__", None)
+    if wanted is None or present is None:
+        return False
+    if present.origin is None:  # a package without `__init__.py`
+        inner = [module for key, module in [*sys.modules.items()] if key.startswith(f"{name}.")]
+        files = [file for module in inner if (file := getattr(module, "__file__", None)) and is_user_path(file)]
+        own = Path(wanted.origin or next(iter(wanted.submodule_search_locations or ()))).resolve()
+        return any(not Path(file).resolve().is_relative_to(own) for file in files)
+    if wanted.origin is None or not present.has_location or not is_user_path(present.origin):
+        return False
+    return Path(wanted.origin).resolve() != Path(present.origin).resolve()
+
+
 def add_package_path(packages: str) -> None:
-    """Put a run's extra packages after the user's folders, and before all other installed packages."""
+    """Put a folder of packages after the user's folders, and before all other installed packages."""
     others = [folder for folder in sys.path if folder != packages]
     index = next((number for number, folder in enumerate(others) if _is_installed(folder)), len(others))
     sys.path[:] = [*others[:index], packages, *others[index:]]
@@ -68,7 +108,8 @@ def add_package_path(packages: str) -> None:
 def list_user_folders() -> tuple[str, ...]:
     """Return the entries of sys.path that are not the standard library, installed packages or installed programs."""
     programs = sysconfig.get_path("scripts")  # on the path of a process that was started as `ripieno`
-    folders = (folder for folder in sys.path if folder and is_user_path(folder) and not is_copy(folder))
+    entries = dict.fromkeys(folder or str(Path.cwd()) for folder in sys.path)  # a notebook has ""
+    folders = (folder for folder in entries if is_user_path(folder) and not is_copy(folder))
     return tuple(folder for folder in folders if folder != programs and _has_code(folder))
 
 

@@ -4,6 +4,7 @@ import json
 import shlex
 import shutil
 import sys
+import sysconfig
 from contextlib import closing
 from pathlib import Path
 
@@ -195,6 +196,25 @@ def test_a_merge_takes_an_edit_that_leaves_the_models_as_they_are():
     train("b", SPEC | UNTRACKED | {"seed": 1})
     outcome, warnings = merge("a", "b")
     assert (outcome.metrics["test_added"], warnings) == (3.0, ["kept_task.py"])
+
+
+@pytest.mark.parametrize("read", [ripieno.load, ripieno.replay])
+def test_reading_another_projects_run_does_not_change_what_a_notebook_trains(read, tmp_path, monkeypatch):
+    other = train("other")
+    state = Path("runs").resolve()
+    for name in ("kept_task", "kept_layers"):
+        sys.modules.pop(name, None)
+    path = sys.path[1:]
+    path.insert(path.index(sysconfig.get_path("purelib")), "")  # as IPython does
+    monkeypatch.setattr(sys, "path", path)
+    monkeypatch.chdir(write_files(tmp_path / "own", FILES))
+    set_activation("Tanh")
+    for _ in range(2):
+        read(other.run, state=state)
+    own = ripieno.run(SPEC | UNTRACKED, debug=True)
+    assert isinstance(ripieno.load(own.run)[2], nn.Tanh)
+    assert_loads(own)
+    assert_loads(other, state=state)
 
 
 def test_a_task_of_a_notebook_keeps_the_values_of_its_start():

@@ -18,6 +18,7 @@ from ripieno.orchestrator.storage import code_copies, source_listing
 from ripieno.orchestrator.storage.code_copies import CodeDamaged, add_version, copy_folders, read_copy
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.source_listing import list_source_names
+from ripieno.orchestrator.user_code.import_path import keep_import_priority
 from ripieno.orchestrator.user_code.kept_code import freeze_code, store_version, use_copy
 from tests.support.edited_project import commit_all, project  # noqa: F401
 from tests.support.user_projects import write_files
@@ -86,6 +87,21 @@ def test_a_module_that_was_edited_after_its_import_is_imported_again(file):
     Path(file).write_text(FILES[file].replace("old", "new"))
     with use_copy(store(), [str(Path.cwd())]):
         assert import_values() == {"old", "new"}
+
+
+@pytest.mark.parametrize("is_on_path", [False, True])
+def test_another_projects_modules_do_not_outlast_their_use(is_on_path, tmp_path):
+    other = write_files(tmp_path / "other", FILES | {"kept_early.py": "", "kept_late.py": ""})
+    edit()
+    if is_on_path:
+        sys.path.append(str(other))
+    with keep_import_priority():
+        sys.path.insert(0, str(other))
+        assert import_values() == {"old"}
+        early = importlib.import_module("kept_early")
+    assert import_values() == {"new"}
+    assert importlib.import_module("kept_early") is early
+    assert importlib.import_module("kept_late").__file__ == str(other / "kept_late.py")
 
 
 def test_unchanged_modules_keep_their_identity():
