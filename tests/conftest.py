@@ -53,6 +53,15 @@ def _disable_prestart(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ripieno.orchestrator.workers.ray_prestart.Prestart.begin", lambda ahead, spec: None)
 
 
+@pytest.fixture(autouse=True)
+def _forget_project_folders(tmp_path_factory):
+    """A run adds its folders to the import path, where a later test would find the wrong `script.py`."""
+    before = {*sys.path}
+    yield
+    projects = str(tmp_path_factory.getbasetemp() / "test_")
+    sys.path[:] = [folder for folder in sys.path if folder in before or not str(folder).startswith(projects)]
+
+
 @pytest.fixture(autouse=True, scope="module")
 def _reset_log_level(request: pytest.FixtureRequest) -> None:
     """`capture_logs` keeps the level that an earlier file's command has set, and would miss the events below it."""
