@@ -13,6 +13,7 @@ import structlog
 
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.orchestrator.cli.log_messages import ROUTINE_EVENTS, format_event
+from ripieno.orchestrator.shared_contexts import share_between_threads
 from ripieno.orchestrator.text_formatting import format_duration
 
 
@@ -47,6 +48,7 @@ def log_to_stderr(level: str, clock: Callable[[], float] | None = None, *, struc
 
 
 @contextmanager
+@share_between_threads
 def log_unless_configured() -> Iterator[None]:
     """Log sentences to stderr during the block, unless the calling program has configured structlog itself."""
     if structlog.is_configured():

@@ -18,6 +18,7 @@ from ripieno.orchestrator.environment.package_installation import install_packag
 from ripieno.orchestrator.environment.secrets import read_secrets
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.shared_contexts import share_between_threads
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.environment_section import Environment
 from ripieno.orchestrator.user_code.import_path import add_package_path
@@ -76,6 +77,18 @@ def activate_for_reading(spec: Spec, started: Started, state: Path) -> None:
 @contextmanager
 def deactivate_afterwards() -> Iterator[None]:
     """Undo `activate_environment` after the block. Imported modules stay."""
+    with _deactivate_after_last_block():
+        yield from _restore_environment()
+
+
+@contextmanager
+@share_between_threads
+def _deactivate_after_last_block() -> Iterator[None]:
+    """Remove the environment of another thread's finished run, which a later block has restored."""
+    yield from _restore_environment()
+
+
+def _restore_environment() -> Iterator[None]:
     before = dict(os.environ)
     try:
         yield

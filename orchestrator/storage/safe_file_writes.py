@@ -7,12 +7,10 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from io import BufferedReader
 from pathlib import Path
-from threading import RLock
+
+from ripieno.orchestrator.shared_contexts import share_between_threads
 
 PRIVATE_UMASK = 0o077
-
-_lock, _depth, _before = RLock(), 0, PRIVATE_UMASK  # open blocks in all threads, and the umask before the first
-os.register_at_fork(before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release)
 
 
 def write_durably(path: Path, parts: Iterable[bytes | bytearray | memoryview]) -> None:
@@ -66,20 +64,15 @@ def sync_folder(folder: Path) -> None:
 
 
 @contextmanager
+@share_between_threads
 def private_files() -> Iterator[None]:
     """Make files created in the block, and by processes started in it, unreadable to other users.
 
     Uses the umask, because MLflow, Arrow, safetensors and matplotlib create their own files. All threads share the
     umask, so it is restored only when the last open block ends.
     """
-    global _depth, _before
-    with _lock:
-        previous = os.umask(PRIVATE_UMASK)
-        _depth, _before = _depth + 1, _before if _depth else previous
+    before = os.umask(PRIVATE_UMASK)
     try:
         yield
     finally:
-        with _lock:
-            _depth -= 1
-            if not _depth:
-                os.umask(_before)
+        os.umask(before)
