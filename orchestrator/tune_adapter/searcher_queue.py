@@ -25,6 +25,10 @@ class SearcherQueue:
         self.suggestion: Future[Any] | None = None
         self._last: Future[Any] | None = None
 
+    @property
+    def is_busy(self) -> bool:
+        return self._last is not None and not self._last.done()
+
     def send(self, function: Callable[..., Any], *arguments: Any, **options: Any) -> Future[Any]:
         call = partial(function, *arguments, **options)
         self._last = get_background().submit(SAMPLER, call, in_place=self.in_place)

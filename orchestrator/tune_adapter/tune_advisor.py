@@ -68,6 +68,8 @@ class TuneAdvisor:
         random_state: Python's generator as the user's objects see it, because Ray draws from the global one.
     """
 
+    _outer_state: tuple[Any, ...] | None = None  # of the global generator, while `random_state` is in its place
+
     def __init__(self, experiment: Experiment, lifecycle: TrialLifecycle) -> None:
         self.experiment = experiment
         self.lifecycle = lifecycle
@@ -130,6 +132,7 @@ class TuneAdvisor:
     def save(self) -> str:
         lifecycle = self.lifecycle
         lifecycle.await_searcher()
+        self._release_generator()
         numpy_state = np.random.get_state() if self._run else self._numpy_state
         objects = lifecycle.user.save(self._list_shared())
         state = SavedState(lifecycle.trials, self._state, self.random_state, numpy_state, objects)
@@ -155,6 +158,7 @@ class TuneAdvisor:
 
     def close(self, *, is_finished: bool) -> None:
         self.lifecycle.await_searcher()
+        self._release_generator()
         if is_finished:
             self.lifecycle.stop_all()
         self.lifecycle.user.notify("on_experiment_end", trials=self.lifecycle.trials.all)
@@ -412,13 +416,20 @@ class TuneAdvisor:
 
     @contextmanager
     def _use_own_generator(self) -> Iterator[None]:
-        outer = random.getstate()
-        random.setstate(self.random_state)
+        if self._outer_state is None:
+            self._outer_state = random.getstate()
+            random.setstate(self.random_state)
         try:
             yield
         finally:
+            if not self.lifecycle.user.searcher_queue.is_busy:  # it would draw the same numbers again
+                self._release_generator()
+
+    def _release_generator(self) -> None:
+        if self._outer_state is not None:
             self.random_state = random.getstate()
-            random.setstate(outer)
+            random.setstate(self._outer_state)
+            self._outer_state = None
 
 
 def _build_advisor(version: int, record: dict[str, Any]) -> TuneAdvisor:

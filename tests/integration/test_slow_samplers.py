@@ -3,6 +3,7 @@
 In most tests, a slow call returns only after another trial has had several answers from the engine.
 """
 
+import random
 import time
 from pathlib import Path
 
@@ -198,6 +199,29 @@ def test_a_trial_asks_its_scheduler_while_a_tune_searcher_is_at_work(gate, obser
     assert [result.metrics["loss"] for result in tuner.fit()] == [1, 2, 3, 4, 5, 6]
     assert all(map(gate.has, ["passed", *(f"told {n}" for n in range(1, 7))]))
     assert replay(ripieno.runs(state="search")[0].folder).same
+
+
+@pytest.mark.soak
+def test_a_slow_tune_searcher_draws_no_random_number_twice():
+    from ripieno import tune
+
+    class Slow(tune.search.Searcher):
+        def suggest(self, trial_id):
+            time.sleep(0.05)
+            return {"draws": [random.random() for _ in range(50)]}
+
+        def on_trial_complete(self, trial_id, result=None, error=False):
+            pass
+
+    def trainable(config):
+        time.sleep(0.2)
+        return {"loss": config["draws"][0]}
+
+    searcher = Slow(metric="loss", mode="min")
+    settings = tune.TuneConfig("min", "loss", searcher, num_samples=8, max_concurrent_trials=2)
+    run = tune.RunConfig(name="search", storage_path=str(Path.cwd()), verbose=0)
+    results = tune.Tuner(tune.with_resources(trainable, {"cpu": 0.25}), tune_config=settings, run_config=run).fit()
+    assert len({draw for result in results for draw in result.config["draws"]}) == 8 * 50
 
 
 @pytest.mark.soak
