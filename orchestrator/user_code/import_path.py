@@ -72,9 +72,10 @@ def keep_import_priority() -> Iterator[None]:
     finally:
         if sys.path != path:
             added = [folder for folder in sys.path if folder not in path]
-            sys.path[:] = [folder for folder in path if folder in sys.path]
-            for folder in added:
-                add_package_path(folder)
+            own = [folder for folder in path if folder in sys.path]
+            # Ray puts a subfolder of its package first, which does not count as the start of the installed packages.
+            index = next((number for number, folder in enumerate(own) if Path(folder).name in INSTALLED), len(own))
+            sys.path[:] = [*own[:index], *added, *own[index:]]
             names = {*sys.modules} - imported
             shadowing = {name for name in names if "." not in name and _shadows_user_module(name, path)}
             for name in names:
@@ -99,7 +100,7 @@ def _shadows_user_module(name: str, path: Sequence[str]) -> bool:
 
 
 def add_package_path(packages: str) -> None:
-    """Put a folder of packages after the user's folders, and before all other installed packages."""
+    """Put a run's extra packages after the user's folders, and before all other installed packages."""
     others = [folder for folder in sys.path if folder != packages]
     index = next((number for number, folder in enumerate(others) if _is_installed(folder)), len(others))
     sys.path[:] = [*others[:index], packages, *others[index:]]

@@ -204,7 +204,7 @@ def test_reading_another_projects_run_does_not_change_what_a_notebook_trains(rea
     state = Path("runs").resolve()
     for name in ("kept_task", "kept_layers"):
         sys.modules.pop(name, None)
-    path = sys.path[1:]
+    path = [folder for folder in sys.path if folder != str(Path.cwd())]
     path.insert(path.index(sysconfig.get_path("purelib")), "")  # as IPython does
     monkeypatch.setattr(sys, "path", path)
     monkeypatch.chdir(write_files(tmp_path / "own", FILES))
