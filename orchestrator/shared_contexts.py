@@ -9,7 +9,8 @@ from functools import wraps
 from threading import RLock
 
 _lock = RLock()
-os.register_at_fork(before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release)
+if hasattr(os, "register_at_fork"):  # Windows must get as far as the message that it is unsupported
+    os.register_at_fork(before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release)
 
 
 def share_between_threads(change: Callable[[], Iterator[None]]) -> Callable[[], Iterator[None]]:

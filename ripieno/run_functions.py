@@ -29,7 +29,7 @@ STATE = "runs"
 
 @contextmanager
 def _preserve_process_state() -> Iterator[None]:
-    """Restore the process's environment, import order, RNG state, thread count and determinism settings after a call.
+    """Restore the process's environment, RNG state, thread count and determinism settings after a call.
 
     Raises:
         NotGuarded: The call was made while a worker imported the task or the main module.
@@ -40,7 +40,7 @@ def _preserve_process_state() -> Iterator[None]:
     from ripieno.orchestrator.environment.environment_activation import deactivate_afterwards
     from ripieno.orchestrator.errors import NotGuarded
     from ripieno.orchestrator.supported_platforms import require_linux
-    from ripieno.orchestrator.user_code.import_path import keep_import_priority
+    from ripieno.orchestrator.user_code.import_path import track_added_folders
 
     require_linux("executing a run")
     tasks = sys.modules.get("ripieno.trainers.tasks.class_import_by_name")  # importing it would import torch
@@ -56,7 +56,7 @@ def _preserve_process_state() -> Iterator[None]:
     if determinism := sys.modules.get("ripieno.trainers.determinism"):
         determinism.forget_saved_determinism()
     try:
-        with keep_import_priority(), deactivate_afterwards(), log_unless_configured():
+        with track_added_folders(), deactivate_afterwards(), log_unless_configured():
             yield
     finally:
         random.setstate(rng_state)

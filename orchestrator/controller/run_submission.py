@@ -89,7 +89,7 @@ def get_submitted_code(folder: Path, run: str) -> Path:
 
 def read_project(*folders: str) -> CodeCopy:
     """Read the source files that an engine with these folders could import."""
-    return copy_folders(list_code_folders([*folders, *list_user_folders()]))
+    return copy_folders(list_code_folders([*folders, *list_user_folders(with_cwd=False)]))
 
 
 def copy_submitted_code(folder: Path, entry: Entry, read: Callable[..., CodeCopy] = read_project) -> None:

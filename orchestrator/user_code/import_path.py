@@ -10,10 +10,10 @@ import json
 import os
 import sys
 import sysconfig
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
-from importlib.machinery import PathFinder
+from itertools import takewhile
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
@@ -24,6 +24,8 @@ from ripieno.code_importer import follow_import_path, get_active_files, is_copy
 ROOT = Path(ripieno.__file__).resolve().parents[1]
 """The folder that contains the running `ripieno` package."""
 INSTALLED = {"site-packages", "dist-packages"}
+
+_added: set[str] = set()
 
 
 def add_import_paths(*folders: Path | str) -> None:
@@ -60,43 +62,37 @@ def import_temporarily(folder: Path) -> Iterator[None]:
 
 
 @contextmanager
-def keep_import_priority() -> Iterator[None]:
-    """Put the caller's folders first again after a block that may import another project's `task.py`.
-
-    The block's folders stay behind them, since a model that it has built may import more later.
-    """
-    path = [*sys.path]
-    imported = {*sys.modules}
+def track_added_folders() -> Iterator[None]:
+    """Remember the folders that a call such as `ripieno.load` leaves in front, where its model may still need them."""
+    _added.difference_update(takewhile(lambda folder: not _is_stdlib(folder), sys.path))  # the user has put it first
+    before = _list_leading_folders()
     try:
         yield
     finally:
-        if sys.path != path:
-            added = [folder for folder in sys.path if folder not in path]
-            own = [folder for folder in path if folder in sys.path]
-            # Ray puts a subfolder of its package first, which does not count as the start of the installed packages.
-            index = next((number for number, folder in enumerate(own) if Path(folder).name in INSTALLED), len(own))
-            sys.path[:] = [*own[:index], *added, *own[index:]]
-            names = {*sys.modules} - imported
-            shadowing = {name for name in names if "." not in name and _shadows_user_module(name, path)}
-            for name in names:
-                if name.partition(".")[0] in shadowing:
-                    sys.modules.pop(name, None)
+        _added.update(folder for folder in _list_leading_folders() if folder not in before)
 
 
-def _shadows_user_module(name: str, path: Sequence[str]) -> bool:
-    """Return whether an imported module of a user is not the one that `path` has under its name."""
-    wanted = PathFinder.find_spec(name, [folder for folder in path if is_user_path(str(folder))])
-    present = None if wanted is None else getattr(sys.modules.get(name), "__spec__", None)
-    if wanted is None or present is None:
-        return False
-    if present.origin is None:  # a package without `__init__.py`
-        inner = [module for key, module in [*sys.modules.items()] if key.startswith(f"{name}.")]
-        files = [file for module in inner if (file := getattr(module, "__file__", None)) and is_user_path(file)]
-        own = Path(wanted.origin or next(iter(wanted.submodule_search_locations or ()))).resolve()
-        return any(not Path(file).resolve().is_relative_to(own) for file in files)
-    if wanted.origin is None or not present.has_location or not is_user_path(present.origin):
-        return False
-    return Path(wanted.origin).resolve() != Path(present.origin).resolve()
+@contextmanager
+def prefer_own_folders() -> Iterator[bool]:
+    """Put the folders of `track_added_folders` behind the caller's for a block, and yield whether there are any.
+
+    A new run would otherwise train the `task.py` of the project whose run was loaded last.
+    """
+    leading = _list_leading_folders()
+    added = [folder for folder in leading if folder in _added]
+    if not added:
+        yield False
+        return
+    sys.path[: len(leading)] = [*(folder for folder in leading if folder not in added), *added]
+    try:
+        yield any(Path(folder) != Path.cwd() and is_user_path(folder) for folder in added)
+    finally:
+        sys.path.sort(key=lambda folder: leading.index(folder) if folder in leading else len(leading))
+
+
+def _list_leading_folders() -> list[str]:
+    """Return the entries before the installed packages. A package's own subfolder, such as Ray's, may be among them."""
+    return [*takewhile(lambda folder: Path(folder).name not in INSTALLED, sys.path)]
 
 
 def add_package_path(packages: str) -> None:
@@ -106,10 +102,14 @@ def add_package_path(packages: str) -> None:
     sys.path[:] = [*others[:index], packages, *others[index:]]
 
 
-def list_user_folders() -> tuple[str, ...]:
-    """Return the entries of sys.path that are not the standard library, installed packages or installed programs."""
+def list_user_folders(*, with_cwd: bool = True) -> tuple[str, ...]:
+    """Return the entries of sys.path that are not the standard library, installed packages or installed programs.
+
+    Args:
+        with_cwd: Return the entry "", which a notebook has, as the working directory.
+    """
     programs = sysconfig.get_path("scripts")  # on the path of a process that was started as `ripieno`
-    entries = dict.fromkeys(folder or str(Path.cwd()) for folder in sys.path)  # a notebook has ""
+    entries = dict.fromkeys(folder or str(Path.cwd()) for folder in sys.path if folder or with_cwd)
     folders = (folder for folder in entries if is_user_path(folder) and not is_copy(folder))
     return tuple(folder for folder in folders if folder != programs and _has_code(folder))
 

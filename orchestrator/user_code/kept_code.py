@@ -28,7 +28,12 @@ from ripieno.orchestrator.storage.code_copies import (
     write_scratch_copy,
 )
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.user_code.import_path import add_import_paths, list_code_folders, list_user_folders
+from ripieno.orchestrator.user_code.import_path import (
+    add_import_paths,
+    list_code_folders,
+    list_user_folders,
+    prefer_own_folders,
+)
 from ripieno.orchestrator.user_code.stale_modules import hide_stale_modules
 
 MAX_FILES_SHOWN = 5
@@ -42,7 +47,8 @@ def freeze_code() -> Iterator[None]:
     """Copy the project now, for the checks and the runs of the block. A submitted run already has its copy."""
     with ExitStack() as stack:
         if get_active_copy() is None:
-            stack.enter_context(_use_scratch_copy(_copy_project()))
+            has_other_projects = stack.enter_context(prefer_own_folders())
+            stack.enter_context(_use_scratch_copy(_copy_project(), list_user_folders() if has_other_projects else ()))
         stack.callback(_start.reset, _start.set(stack))
         yield
 

@@ -18,7 +18,7 @@ from ripieno.orchestrator.storage import code_copies, source_listing
 from ripieno.orchestrator.storage.code_copies import CodeDamaged, add_version, copy_folders, read_copy
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.source_listing import list_source_names
-from ripieno.orchestrator.user_code.import_path import keep_import_priority
+from ripieno.orchestrator.user_code.import_path import add_import_paths, track_added_folders
 from ripieno.orchestrator.user_code.kept_code import freeze_code, store_version, use_copy
 from tests.support.edited_project import commit_all, project  # noqa: F401
 from tests.support.user_projects import write_files
@@ -90,18 +90,31 @@ def test_a_module_that_was_edited_after_its_import_is_imported_again(file):
 
 
 @pytest.mark.parametrize("is_on_path", [False, True])
-def test_another_projects_modules_do_not_outlast_their_use(is_on_path, tmp_path):
-    other = write_files(tmp_path / "other", FILES | {"kept_early.py": "", "kept_late.py": ""})
+def test_another_projects_modules_are_hidden_only_from_a_new_run(is_on_path, tmp_path):
+    other = write_files(tmp_path / "other", FILES | {"kept_late.py": ""})
     edit()
+    Path("kept_late.py").touch()
+    add_import_paths(Path.cwd())
     if is_on_path:
         sys.path.append(str(other))
-    with keep_import_priority():
-        sys.path.insert(0, str(other))
+    with track_added_folders():
+        add_import_paths(other)
         assert import_values() == {"old"}
-        early = importlib.import_module("kept_early")
-    assert import_values() == {"new"}
-    assert importlib.import_module("kept_early") is early
+    loaded = sys.modules["kept_top"]
+    with track_added_folders(), freeze_code():
+        assert import_values() == {"new"}
+    assert sys.modules["kept_top"] is loaded  # or its model could not be pickled
     assert importlib.import_module("kept_late").__file__ == str(other / "kept_late.py")
+
+
+def test_another_project_that_the_user_puts_first_stays_first(tmp_path):
+    other = write_files(tmp_path / "other", FILES)
+    edit()
+    with track_added_folders():
+        add_import_paths(other)
+    sys.path.insert(0, str(other))
+    with track_added_folders(), freeze_code():
+        assert import_values() == {"old"}
 
 
 def test_unchanged_modules_keep_their_identity():
