@@ -64,7 +64,8 @@ def import_temporarily(folder: Path) -> Iterator[None]:
 @contextmanager
 def track_added_folders() -> Iterator[None]:
     """Remember the folders that a call such as `ripieno.load` leaves in front, where its model may still need them."""
-    _added.difference_update(takewhile(lambda folder: not _is_stdlib(folder), sys.path))  # the user has put it first
+    put_first_by_user = takewhile(lambda folder: not _is_stdlib(folder), sys.path)
+    _added.difference_update(put_first_by_user)
     before = _list_leading_folders()
     try:
         yield
