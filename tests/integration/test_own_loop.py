@@ -206,3 +206,9 @@ def test_a_single_process_counts_steps_and_leaves_the_gradient_alone():
     (2 * plain(inputs)).backward()
     assert (model.step, model.metrics, model.is_main, list(model.epochs(1, 3))) == (1, {"loss": 2.0}, True, [1, 2])
     assert torch.equal(model.module.weight.grad, plain.weight.grad)
+
+
+def test_no_group_is_formed_behind_a_starting_script(tmp_path):
+    """gloo's `getenv` would crash in the background if the script set a variable."""
+    codes, output = launch(tmp_path, "slow_groups:start", 2)
+    assert codes == [0, 0], output

@@ -17,7 +17,7 @@ from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.external_programs.environment import ENGINE_FILE
 from ripieno.orchestrator.own_loop.ranks import ray_train
 from ripieno.orchestrator.own_loop.ranks.engine_link import EngineLink, claim_engine
-from ripieno.orchestrator.own_loop.ranks.rank_connections import Rank
+from ripieno.orchestrator.own_loop.ranks.rank_connections import SCRIPT_GROUP, Rank
 from ripieno.orchestrator.own_loop.ranks.rank_state import RankState
 from ripieno.orchestrator.own_loop.ranks.script_group import BACKEND, ScriptGroup, refuse
 from ripieno.orchestrator.own_loop.ranks.tensor_collectives import TensorCollectives
@@ -61,6 +61,7 @@ def init_process_group(*, timeout: timedelta = TIMEOUT) -> None:
         EngineLink(rank)
     elif state.world_size > 1:
         rank.connect_without_engine()
+    rank.await_group(SCRIPT_GROUP)
 
     def create(options: Any, _: object) -> ScriptGroup:
         if isinstance(world := dist.group.WORLD, ScriptGroup):

@@ -34,6 +34,9 @@ from ripieno.trainers.tensors.safetensors_encoding import Tensors
 
 LINGER_S = 0.3
 CLOSE_S = 2.0
+FORM_S = 10.0  # a rank that takes longer is reported by the first collective or step
+SCRIPT_GROUP = "script"
+GRADIENT_GROUP = "gradients"
 NO_TIMEOUT = timedelta(days=7)  # the script's thread enforces its own
 
 
@@ -86,6 +89,7 @@ class Rank:
         self._is_donor = True
         self._generation: Generation | None = None
         self._groups: list[Group] = []
+        self._formed: set[str] = set()  # in any generation
         self._pid = os.getpid()  # 0 once it has left
 
     @property
@@ -114,6 +118,16 @@ class Rank:
                 self._groups.pop().close()
             if generation is not None:
                 self.state.start_thread(partial(self._serve, generation))
+
+    def await_group(self, name: str) -> None:
+        """Block the script's thread while a group is first formed.
+
+        gloo reads environment variables then. With glibc, that crashes if the script adds one, as Accelerate does.
+        """
+        state = self.state
+        if state.world_size > 1:
+            with state.changed:
+                state.changed.wait_for(lambda: name in self._formed or state.error or self.lacks_state, FORM_S)
 
     def pause(self, number: int, serialize: Callable[[], Tensors], *, is_donor: bool = True) -> None:
         """Block the script's thread until the admission with this number has ended. Only a donor sends its state."""
@@ -154,7 +168,7 @@ class Rank:
         state = self.state
         steps = self.steps
         try:
-            host = self._form_group(generation, "script", torch.device("cpu"))
+            host = self._form_group(generation, SCRIPT_GROUP, torch.device("cpu"))
             self._reconcile(generation, host)
             with state.changed:
                 state.changed.wait_for(lambda: steps.models or self._generation is not generation)
@@ -163,7 +177,7 @@ class Rank:
                 if (device := steps.model.device).type != "cpu":
                     torch.accelerator.set_device_index(device.index)
                     stack.enter_context(torch.get_device_module(device).stream(steps.stream))
-                group = self._form_group(generation, "gradients", device)
+                group = self._form_group(generation, GRADIENT_GROUP, device)
                 state.ranks_on_host = check_placement(group, generation.ranks, device)
                 steps.run(group, generation.ranks, partial(self._require_current, generation))
         except ExchangeAborted as error:  # also the normal end, when another rank's script has finished
@@ -190,6 +204,9 @@ class Rank:
         store = dist.PrefixStore(name, generation.store)
         member = ranks.index(self.state.rank)
         group.connect_hosts(store, member, len(ranks), generation.address, generation.nccl_store)
+        with self.state.changed:
+            self._formed.add(name)
+            self.state.changed.notify_all()
         return group
 
     def _reconcile(self, generation: Generation, group: Group) -> None:

@@ -18,7 +18,7 @@ from ripieno.ballots import OVERLAP_BYTES, Part, Wish
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.ranks.metric_names import claim_names
-from ripieno.orchestrator.own_loop.ranks.rank_connections import Rank
+from ripieno.orchestrator.own_loop.ranks.rank_connections import GRADIENT_GROUP, Rank
 from ripieno.orchestrator.own_loop.ranks.replica_comparison import project
 from ripieno.orchestrator.own_loop.ranks.step_averaging import ExchangedModel, StepResult
 from ripieno.orchestrator.own_loop.ranks.step_exchange import LOGGED, average_logged
@@ -111,6 +111,7 @@ class LoopReplica(BackwardHooks):
         if self.state.is_joining:
             self._receive_state()
         self._connect_model(module)
+        rank.await_group(GRADIENT_GROUP)
 
     def accepts(self, module: nn.Module, quorum: Quorum, max_lag: int) -> bool:
         """Return whether another model can train together with these. Otherwise it is to replace them."""

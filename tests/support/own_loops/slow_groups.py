@@ -1,0 +1,29 @@
+"""A script whose gloo groups take long to form."""
+
+import time
+
+import torch.distributed as dist
+from torch import nn
+
+from ripieno.distributed import BackupWorkers, init_process_group
+from ripieno.trainers.gradient_exchange import process_group
+
+
+def start():
+    make_gloo = process_group._make_gloo
+    made = []
+
+    def make_slowly(*arguments):
+        time.sleep(0.2)
+        made.append(make_gloo(*arguments))
+        return made[-1]
+
+    process_group._make_gloo = make_slowly
+    init_process_group()
+    after_init = len(made)
+    dist.barrier()
+    assert len(made) == after_init
+    model = BackupWorkers(nn.Embedding(2, 2), quorum="full")
+    after_wrapping = len(made)
+    model(model.module.weight.new_zeros(1).long()).sum().backward()
+    assert len(made) == after_wrapping
