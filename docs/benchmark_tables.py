@@ -276,7 +276,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "Ripieno / DDP",
     ),
     "hosts_memory": Table(
-        "multi_node", "multi_node",
+        "multi_node --part memory", "multi_node_memory",
         {"Parameters": "parameters", "Peak in training, MB": "engine peak until the last step, MB",
          "Overall peak, MB": "engine peak, MB", "Host's shared memory, MB": "/dev/shm of its host, MB"},
         "engine peak, MB",
