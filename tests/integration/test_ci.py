@@ -24,13 +24,16 @@ def test_long(number): pass
 
 
 @pytest.mark.parametrize(
-    ("slow_tests", "limit_s", "results"),
+    ("command", "limit_s", "results"),
     [("true", 100, {"passed"}), ("exit 1", 100, {"FAILED"}), ("exec sleep 100", 3, {"TIMED OUT", "NOT RUN"})],
 )
 @pytest.mark.parametrize("shard", ["1", "14"])
-def test_only_a_complete_run_succeeds(tmp_path, shard, slow_tests, limit_s, results):
+@pytest.mark.parametrize("is_side_step", [False, True])
+def test_only_a_complete_run_succeeds(tmp_path, is_side_step, shard, command, limit_s, results):
     """The programs that the steps call are stubs, since the real ones would run this test again."""
-    stubs = dict.fromkeys((".ci/wheel", ".venv/bin/python", "apt-get", "dpkg"), "true")
+    stubs = dict.fromkeys((".venv/bin/python", "apt-get", "dpkg"), "true")
+    stubs[".ci/wheel"] = command if is_side_step else "true"
+    slow_tests = "true" if is_side_step else command
     stubs["micromamba"] = 'mkdir -p "$SCRATCH/programs/bin"'
     stubs[".ci/newcomer"] = 'exec "$@"'
     stubs[".ci/environment"] = 'cp -r .venv "$2"'
