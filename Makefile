@@ -62,7 +62,7 @@ PYTEST := $(BIN)/python -m pytest -n $$(($$(getconf _NPROCESSORS_ONLN) + 1)) --m
 test: $(STAMP)   ## the quick tests, including every verb, the controller on Ray and two balanced ranks
 	$(PYTEST) -m "not slow and not soak"
 
-# CI sets SHARD, such as 3/28, to leave out the tests of .ci/rotation.txt that are not due.
+# CI sets SHARD, such as 3/56, to leave out the tests of .ci/rotation.txt that are not due.
 test-all: test   ## then the slow tests: contracts, integration, end-to-end, faults and the model zoo
 	$(PYTEST) -m "slow and not soak" $(if $(SHARD),--shard $(SHARD))
 
