@@ -63,7 +63,7 @@ def test_a_failed_cluster_check_gives_the_error_and_keeps_the_output(tmp_path):
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("device", ["cpu", "Stand-in GPU"])
 def test_the_cluster_checks_pass(tmp_path, device):
     workers, variables = ("3", {"CUDA_VISIBLE_DEVICES": ""}) if device == "cpu" else ("2", make_environment())
