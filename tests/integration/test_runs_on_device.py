@@ -15,6 +15,7 @@ from tests.support.ray_cluster import NODE, start_ray_cluster
 
 GPU = "Test GPU"
 NO_GPU = {"CUDA_VISIBLE_DEVICES": ""}
+OTHER_HOST = "127.0.0.2"  # reachable, but not the address of an interface
 STEPS = {"batch_size": 8, "optimizer": {"name": "adamw", "lr": 0.01}}
 TRAIN = {"train": {**STEPS, "workers": 2, "quorum": "full", "epochs": 3}}
 ONE_WORKER = {"train": {**STEPS, "workers": 1, "epochs": 6}}
@@ -117,7 +118,7 @@ def test_a_head_without_a_gpu_checks_runs_saves_and_replays_on_the_cluster(tmp_p
     project = Project(tmp_path, TRAIN, tracking={"enabled": True})
     monkeypatch.setenv(LOG, str(project.log))  # workers get the environment of their node
     with start_ray_cluster(cpus=0) as cluster:
-        cluster.add_node(**{**NODE, "num_cpus": 4, "num_gpus": 2})
+        cluster.add_node(**{**NODE, "num_cpus": 4, "num_gpus": 2}, node_ip_address=OTHER_HOST)
         head = {"RAY_ADDRESS": cluster.address, **NO_GPU}
 
         def ripieno(*words):
