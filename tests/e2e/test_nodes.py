@@ -14,7 +14,6 @@ from ray.util.placement_group import placement_group
 
 from ripieno import Client
 from ripieno.cluster.launchers import connect_to_ray
-from ripieno.cluster.launchers.minimal_ray_node import bare_nodes
 from ripieno.orchestrator.controller.engine_processes import stop_local_engines
 from ripieno.orchestrator.controller.run_queue import Queue
 from tests.support.controller_deployment import eventually
@@ -84,8 +83,7 @@ class Team:
         self._options = options
 
     def add_node(self, name, gpus=1, cpus=2, **variables):
-        # A plain raylet aborts if its dashboard agent, which no test needs, takes 15 s to start on a busy machine.
-        with pytest.MonkeyPatch.context() as patch, bare_nodes(runs_user_tasks=True):
+        with pytest.MonkeyPatch.context() as patch:
             for variable, value in {"NODE": name, **variables}.items():
                 patch.setenv(variable, value)
             resources = {**NODE, "num_cpus": cpus, "num_gpus": gpus}

@@ -12,7 +12,6 @@ from unittest.mock import Mock
 import pytest
 
 from ripieno.cluster.launchers import Member, RayLauncher, ResourceRequest
-from ripieno.cluster.launchers.minimal_ray_node import bare_nodes
 from ripieno.cluster.launchers.ray_launcher import PREEMPT_AFTER_S
 from ripieno.orchestrator.core.event_and_action_types import (
     AGGREGATOR,
@@ -156,10 +155,9 @@ def test_an_unplaceable_large_member_does_not_block_a_small_one(cluster: Any, tm
         return len(list(tmp_path.glob(f"{name}-*")))
 
     def add_node(name: str) -> Any:
-        with bare_nodes(runs_user_tasks=True):  # a plain raylet aborts if its dashboard agent takes 15 s to start
-            return cluster.add_node(
-                num_cpus=3, labels={"name": name}, object_store_memory=100 << 20, include_log_monitor=False
-            )
+        return cluster.add_node(
+            num_cpus=3, labels={"name": name}, object_store_memory=100 << 20, include_log_monitor=False
+        )
 
     def make_member(name: str, needs: ResourceRequest) -> Member:
         return Member(name, "tests.support.remote_worker:report_start", str(tmp_path / name), needs)

@@ -16,11 +16,10 @@ from ray.util import placement_group_table
 from ripieno.cluster.launchers import GPU_TYPE, Member, RayLauncher, ResourceRequest, connect_to_ray, list_nodes
 from ripieno.cluster.launchers.ray_reservations_and_actors import Placement, Reservation
 from ripieno.orchestrator.controller.node_pools import count_pools, make_label_selector, make_pool_name, match_pools
-from tests.support.ray_cluster import HEAD, NODE, drain, without_api_server
+from tests.support.ray_cluster import NODE, drain, start_ray_cluster
 from tests.support.remote_worker import wait_until
 
 NODES = [
-    {"num_cpus": 1},
     {"num_cpus": 2, "num_gpus": 2, "labels": {GPU_TYPE: "H100", "zone": "a"}},
     {"num_cpus": 3, "num_gpus": 1, "labels": {GPU_TYPE: "A100", "zone": "a"}},
 ]
@@ -31,12 +30,10 @@ PLACEMENTS: Mapping[Placement, int] = {"pack": 1, "spread": 2, "strict_pack": 1}
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with without_api_server():
-        cluster = Cluster(initialize_head=True, head_node_args={**NODE, **HEAD, **NODES[0]})
-    for node in NODES[1:]:
-        cluster.add_node(**{**NODE, "include_log_monitor": False, **node})
-    yield cluster
-    cluster.shutdown()
+    with start_ray_cluster(cpus=1) as cluster:
+        for node in NODES:
+            cluster.add_node(**{**NODE, "include_log_monitor": False, **node})
+        yield cluster
 
 
 @pytest.fixture

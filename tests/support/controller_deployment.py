@@ -14,7 +14,6 @@ from typing import Any
 
 import psutil
 import pytest
-from ray.cluster_utils import Cluster
 
 from ripieno.orchestrator.cli import forkserver_entry_point
 from ripieno.orchestrator.client.credentials_file import Access, get_local_access_file
@@ -24,7 +23,7 @@ from tests.support.forked_command import Command
 from tests.support.mlflow_server import MlflowServer
 from tests.support.ports import free_port
 from tests.support.postgresql import Server
-from tests.support.ray_cluster import ATTEMPTS, HEAD, NODE, without_api_server
+from tests.support.ray_cluster import ATTEMPTS, HEAD, NODE, SmallCluster, without_api_server
 from tests.support.ray_environment import ray_environment
 
 PATIENCE_S = 900.0  # the machine may be busy
@@ -53,7 +52,7 @@ class Deployment:
         self.mlflow = MlflowServer(folder / "mlflow")
         self.mlflow.start()
         stack.callback(lambda: self.mlflow.stop())
-        self.ray = Cluster()
+        self.ray = SmallCluster()
         stack.callback(self.ray.shutdown)
         self._start_head()
         self.controllers: list[Command] = []

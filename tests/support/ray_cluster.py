@@ -11,10 +11,23 @@ import ray
 from ray.cluster_utils import Cluster
 from ray.core.generated import autoscaler_pb2
 
+from ripieno.cluster.launchers.minimal_ray_node import bare_nodes
+
 NODE: Mapping[str, Any] = {"num_gpus": 0, "object_store_memory": 100 << 20}
 HEAD: Mapping[str, Any] = {"include_dashboard": False, "include_log_monitor": False, "no_monitor": True}
 ATTEMPTS = 3
 """Attempts to start a cluster. On a busy machine, Ray times out after 30 s."""
+
+
+class SmallCluster(Cluster):
+    """A cluster whose head is a plain Ray node, and whose other nodes have no dashboard agent."""
+
+    def add_node(self, *arguments: Any, **options: Any) -> Any:
+        """Add a node. A plain raylet would abort if that agent took 15 s to start, as it does on a busy machine."""
+        if self.head_node is None:
+            return super().add_node(*arguments, **options)
+        with bare_nodes(runs_user_tasks=True):
+            return super().add_node(*arguments, **options)
 
 
 def without_api_server() -> Any:
@@ -42,7 +55,7 @@ def drain(cluster: Cluster, node: Any) -> None:
 def _start_head(head: Mapping[str, Any]) -> Cluster:
     for _ in range(ATTEMPTS - 1):
         try:
-            return Cluster(initialize_head=True, head_node_args=dict(head))
+            return SmallCluster(initialize_head=True, head_node_args=dict(head))
         except Exception as error:  # Ray raises a bare Exception
             print(f"Ray did not come up, and is started again: {error}")
-    return Cluster(initialize_head=True, head_node_args=dict(head))
+    return SmallCluster(initialize_head=True, head_node_args=dict(head))
