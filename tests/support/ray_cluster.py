@@ -20,10 +20,12 @@ ATTEMPTS = 3
 
 
 class SmallCluster(Cluster):
-    """A cluster whose head is a plain Ray node, and whose other nodes have no dashboard agent."""
+    """A cluster whose head is a plain Ray node, and whose other nodes have no dashboard agent.
+
+    A plain raylet aborts if its dashboard agent takes 15 s to start, which happens on a busy machine.
+    """
 
     def add_node(self, *arguments: Any, **options: Any) -> Any:
-        """Add a node. A plain raylet would abort if that agent took 15 s to start, as it does on a busy machine."""
         if self.head_node is None:
             return super().add_node(*arguments, **options)
         with bare_nodes(runs_user_tasks=True):
