@@ -27,6 +27,10 @@ class Tiny(Task):
         return TensorDataset(inputs, inputs[:, :3].argmax(dim=1))
 
 
+class AtSite(Tiny):
+    folder = Path()  # a site sets it to its `--data`
+
+
 def bowl(config):
     return {"loss": (config["x"] - 2) ** 2}
 

@@ -3,7 +3,8 @@
 Most runs use the release's virtual workers, of which one is slow; those named `ray-*` and the queue use real ones.
 A name that ends in `-stopped` was stopped cleanly. One in `-killed` was resumed after that and then copied in the
 middle of a round, or killed if its workers are real, so that its journal goes on beyond its last snapshot.
-Flower's runs, Tune's experiments, the runs of `compat_pickles.py` and the two queues have state folders of their own.
+Flower's runs, Tune's experiments, the runs of `compat_pickles.py` and `compat_autosave.py`, the site and the two queues
+have state folders of their own.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.running import multi_stage_run, run_lifecycle
 from ripieno.orchestrator.worker_pools.simulated_pool import Faults
 from tests.support.digits_runs import make_virtual_opener
+from tests.support.ports import free_port
 
 RUNS, KILLED = Path("runs"), Path("killed")
 RIPIENO = (sys.executable, "-m", "ripieno")
@@ -85,6 +87,9 @@ ON_RAY: dict[str, dict[str, Any]] = {
     "ray-sharded": {"train": {**LEASED, "workers": 2, "trainer": "fsdp"}, "resources": {"per_worker": {"cpu": 2}}},
 }
 """Runs on real workers, which virtual ones would make without leases. Each is also stored stopped and killed."""
+
+PRIVATE = {"batch_size": 24, "privacy": {"noise_multiplier": 2.0, "delta": 1e-5, "epsilon": 1.56}}
+"""A site's training. A round has ten steps, and the budget lasts for three rounds."""
 
 COUNT = """
 n=$(cat count.txt 2>/dev/null || echo 0)
@@ -217,10 +222,42 @@ def run_scripts() -> None:
     run_and_interrupt("ray-balance", *options, "--", "python", "compat_balance.py", "{checkpoint_dir}")
 
 
+def run_autosaved_script() -> None:
+    options = ["--nproc-per-node", "2", "--set", "tracking.enabled=false", "--set", "state=autosave"]
+    words = [*options, "--", "python", "compat_autosave.py", "{checkpoint_dir}"]
+    ripieno("run", "--name", "script", *words)
+    interrupt(signal.SIGTERM, *RIPIENO, "run", "--name", "script-stopped", *words)
+    assert list(Path("autosave/script-stopped/autosave").glob("*/manifest.json"))
+
+
 def run_tune() -> None:
     command = [sys.executable, "-c", "import sys, compat_tune; compat_tune.fit(sys.argv[1])"]
     subprocess.run([*command, "grid"], check=True)
     interrupt(signal.SIGKILL, *command, "grid-killed")
+
+
+def pause_tune() -> None:
+    command = [sys.executable, "-c", "import sys, compat_tune_state; compat_tune_state.fit(sys.argv[1])"]
+    subprocess.run([*command, "stateful"], check=True)
+    interrupt(signal.SIGINT, *command, "stateful-stopped")
+
+
+def spend_privacy_budget() -> None:
+    """Have a real site train for two rounds. The folder `site` gets its accepted spec, its records and the run."""
+    Path("site").mkdir()
+    federate = {"clients": "sites", "workers": 1, "rounds": 2, "aggregation": "fedavg", "local": PRIVATE}
+    serve = {"sites": ["north"], "certificates": "certificates"}
+    sections = {"task": "compat_task:AtSite", "state": "site/runs", "federate": federate, "serve": serve}
+    spec = write_spec("site/accepted", sections)
+    ripieno("certs", "init", "certificates", "--host", "127.0.0.1", "--site", "north")
+    address = f"127.0.0.1:{free_port()}"
+    options = ["--data", ".", "--certificates", "certificates/site-north", "--spec", spec, "--state", "site/records"]
+    with subprocess.Popen([*RIPIENO, "site", "join", address, *options, "--new-budget", "--once"]) as site:
+        try:
+            ripieno("run", spec, "--name", "private", "--serve", address)
+            assert site.wait(60) == 0
+        finally:
+            site.kill()
 
 
 def run_flower() -> None:
@@ -379,9 +416,13 @@ def upload_runs(operator: Client, controller: subprocess.Popen[bytes]) -> None:
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # or the children of a background job ignore it
     run_on_ray()  # first, because on a busy machine Ray may fail to start
     run_scripts()
+    run_autosaved_script()
     run_tune()
+    pause_tune()
+    spend_privacy_budget()
     run_virtually()
     run_flower()
     run_flower_project()

@@ -26,7 +26,7 @@ from tests.compat.release_installation import Release, install_release, remove_o
 from tests.compat.stored_releases import PROGRAMS, describe_cpu
 
 HERE = Path(__file__).parent
-STATES = ("runs", "queue", "gpu-queue", "tune", "flower", "flower-project", "pickles")
+STATES = ("runs", "queue", "gpu-queue", "tune", "flower", "flower-project", "pickles", "autosave", "site")
 LEFT_OUT = ("*.png", "*.svg", "lock", "access.json", "*.pem", "*.key", "__pycache__")
 """Plots, which nothing reads and which would be most of the bytes; and what belongs to a process that has ended."""
 

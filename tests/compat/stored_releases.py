@@ -14,8 +14,8 @@ import pytest
 from tests.compat.public_surface import invoke
 
 RELEASES = Path(__file__).parent / "releases"
-ALL = "06598dc", "f0f68e89", "5b17cb43", "5829c4c8", "583ace83", "690679b0"
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = ALL
+ALL = "06598dc", "f0f68e89", "5b17cb43", "5829c4c8", "583ace83", "690679b0", "9305624b"
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH = ALL
 WITHOUT_MODEL = ("predict", "ray-balance", "ray-command", "ray-function", "ray-script")
 PROGRAMS = (
     "compat_task.py",
@@ -24,6 +24,8 @@ PROGRAMS = (
     "compat_tune.py",
     "compat_flower.py",
     "compat_pickles.py",
+    "compat_autosave.py",
+    "compat_tune_state.py",
 )
 """The user code of the stored runs."""
 

@@ -16,9 +16,9 @@ import pytest
 
 from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.controller.run_queue import Queue
-from ripieno.orchestrator.controller.usage_and_quotas import sum_usage_h
+from ripieno.orchestrator.controller.usage_and_quotas import LOST, sum_usage_h
 from tests.compat.release_installation import make_environment
-from tests.compat.stored_releases import FIFTH, FOURTH, SECOND, SIXTH, THIRD
+from tests.compat.stored_releases import FIFTH, FOURTH, SECOND, SEVENTH, SIXTH, THIRD
 from tests.support.ports import free_port
 from tests.support.postgresql import Server, find_programs
 from tests.support.remote_worker import wait_until
@@ -52,14 +52,18 @@ class Held(Task):
 """
 
 
-@pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH, FIFTH, SIXTH])
+@pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH])
 def test_a_recorded_queue_keeps_its_runs_and_their_usage(unpack, commit):
     queue = Queue(unpack(commit, state="queue"))
     entries = queue.list_all()
     assert not any(entry.damage for entry in entries)
     served_s = sum(entry.served_s for entry in entries)
-    assert 3600 * sum(sum_usage_h(queue, (), 0.0, 0.0).values()) == pytest.approx(served_s)
+    usage_h = sum_usage_h(queue, (), 0.0, 0.0)
+    lost_h = sum(hours for consumer, hours in usage_h.items() if consumer.kind in LOST.values())  # recorded twice
+    assert 3600 * (sum(usage_h.values()) - lost_h) == pytest.approx(served_s)
+    assert 3600 * lost_h == pytest.approx(sum(entry.ledger.lost for entry in entries))
     assert served_s > 0
+    assert (lost_h > 0) == (commit == SEVENTH)
 
 
 @pytest.mark.soak

@@ -9,7 +9,7 @@ import pytest
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.scheduling_log import DecisionLog
 from tests.compat.public_surface import invoke
-from tests.compat.stored_releases import FIFTH, SIXTH
+from tests.compat.stored_releases import FIFTH, SEVENTH, SIXTH
 
 
 def count_decisions(state):
@@ -24,7 +24,7 @@ def replay_decisions(state, *options):
 
 
 @pytest.mark.parametrize("name", ["queue", "gpu-queue"])
-@pytest.mark.parametrize("release", [FIFTH, SIXTH])
+@pytest.mark.parametrize("release", [FIFTH, SIXTH, SEVENTH])
 def test_every_stored_decision_is_made_again(unpack, release, name):
     state = unpack(release, state=name)
     stored = count_decisions(state)
@@ -33,7 +33,7 @@ def test_every_stored_decision_is_made_again(unpack, release, name):
 
 
 @pytest.mark.parametrize("policy", ["goodput", "fifo"])
-@pytest.mark.parametrize("release", [FIFTH, SIXTH])
+@pytest.mark.parametrize("release", [FIFTH, SIXTH, SEVENTH])
 def test_another_policy_decides_some_of_them_differently(unpack, release, policy):
     state = unpack(release, state="gpu-queue")
     stored = count_decisions(state)
@@ -41,11 +41,22 @@ def test_another_policy_decides_some_of_them_differently(unpack, release, policy
     assert 0 < differing < replayed == stored
 
 
-def test_the_log_has_preemptions_for_a_priority_for_a_share_and_for_a_long_wait(unpack):
+def find_winners(state):
+    """Return the runs that were placed by a decision that stopped another."""
     winners = set()
-    for logged in DecisionLog(Queue(unpack(SIXTH, state="gpu-queue"))).iter_all():
+    for logged in DecisionLog(Queue(state)).iter_all():
         before = {run.id for run in logged.decision.cluster.runs if run.slots}
         after = set(logged.decision.placed)
         if before - after:
             winners |= after - before
+    return winners
+
+
+def test_the_log_has_preemptions_for_a_priority_for_a_share_and_for_a_long_wait(unpack):
+    winners = find_winners(unpack(SIXTH, state="gpu-queue"))
     assert winners >= {"goodput-urgent", "goodput-other-project", "turn-b", "las-urgent", "fifo-urgent"}
+
+
+def test_a_log_with_loss_budgets_has_preemptions_for_a_priority(unpack):
+    """Since 0.5.0, nothing else preempts the recorded commands, because they do not resume."""
+    assert find_winners(unpack(SEVENTH, state="gpu-queue")) >= {"goodput-urgent", "las-urgent", "fifo-urgent"}

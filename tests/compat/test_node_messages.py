@@ -138,7 +138,7 @@ def test_a_released_entry_point_exists(name):
 @pytest.mark.soak
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("verb", SPECS)
-@pytest.mark.parametrize("commit", ["583ace83", "690679b0"])
+@pytest.mark.parametrize("commit", ["583ace83", "690679b0", "9305624b"])
 def test_a_releases_engine_finishes_on_upgraded_nodes(ray_cluster, tmp_path, commit, verb):
     archive = shutil.which("git") and subprocess.run(
         ["git", "archive", commit], cwd=ROOT, capture_output=True, check=False

@@ -16,13 +16,13 @@ from ripieno.orchestrator.core.event_and_action_types import LEASE, EventBatch
 from ripieno.orchestrator.replay.stored_run_reader import Resubmission, read_run
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from tests.compat.stored_releases import FIFTH, FOURTH, SIXTH, list_interrupted
+from tests.compat.stored_releases import FIFTH, FOURTH, SEVENTH, SIXTH, list_interrupted
 from tests.compat.test_runs_replay_and_resume import BEHAVIORS, check_replay, has_exact_hashes
 from tests.support.forked_command import Command, start_command
 from tests.support.remote_worker import wait_until
 
 PATIENCE_S = 250.0
-RELEASES = (FOURTH, FIFTH, SIXTH)
+RELEASES = (FOURTH, FIFTH, SIXTH, SEVENTH)
 LEASED = ("ray-leased", "ray-fixed-batch", "ray-sharded", "ray-script")
 
 

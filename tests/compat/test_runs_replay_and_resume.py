@@ -31,6 +31,7 @@ from tests.compat.stored_releases import (
     FOURTH,
     RELEASES,
     SECOND,
+    SEVENTH,
     SIXTH,
     THIRD,
     WITHOUT_MODEL,
@@ -44,7 +45,7 @@ from tests.integration.test_search_on_another_machine import change_samplers
 from tests.support.fork_server import get_fork_server
 from tests.support.trial_tables import read_trials
 
-BEHAVIORS = {SECOND: 1, THIRD: 2, FOURTH: 3, FIFTH: 4, SIXTH: 5}
+BEHAVIORS = {SECOND: 1, THIRD: 2, FOURTH: 3, FIFTH: 4, SIXTH: 5, SEVENTH: 6}
 FINISHED = [(release, name) for release in BEHAVIORS for name in list_runs(release, finished=True)]
 INTERRUPTED = [
     pytest.param(release, *case.values, marks=case.marks) for release in BEHAVIORS for case in list_interrupted(release)

@@ -17,13 +17,19 @@ import ripieno
 from ripieno import tune
 from ripieno.orchestrator.replay.weight_verification import replay
 from tests.compat.compat_pickles import POINTS
-from tests.compat.stored_releases import FIFTH, SIXTH
+from tests.compat.stored_releases import FIFTH, SEVENTH, SIXTH
 from tests.support.forked_command import start_command
 
 pytestmark = pytest.mark.slow
 
 PATIENCE_S = 250.0
-SEARCHES = [(SIXTH, "runs", "values"), (SIXTH, "runs", "study"), (FIFTH, "study", "study")]
+SEARCHES = [
+    (SIXTH, "runs", "values"),
+    (SIXTH, "runs", "study"),
+    (FIFTH, "study", "study"),
+    (SEVENTH, "runs", "values"),
+    (SEVENTH, "runs", "study"),
+]
 PICKLED = {
     "orchestrator.ray_tune": "experiment trial_objective trial_session",
     "orchestrator.search_objectives": (
@@ -56,7 +62,7 @@ def check_search(state):
 
 def test_the_recordings_cover_every_pickled_module(unpack):
     found = set()
-    for release, archive in ((FIFTH, "runs"), (FIFTH, "study"), (SIXTH, "runs")):
+    for release, archive in ((FIFTH, "runs"), (FIFTH, "study"), (SIXTH, "runs"), (SEVENTH, "runs")):
         for state in ("tune", "pickles"):
             for file in unpack(release, state=state, archive=archive).rglob("*"):
                 if file.is_file():
@@ -81,21 +87,24 @@ def test_a_killed_search_is_finished_without_its_script(unpack, project, release
     check_search(state)
 
 
-def test_an_experiment_with_ray_objects_and_a_failed_trial_gives_its_results(unpack):
-    folder = unpack(SIXTH, "ray-objects", state="pickles") / "ray-objects"
+@pytest.mark.parametrize("release", [SIXTH, SEVENTH])
+def test_an_experiment_with_ray_objects_and_a_failed_trial_gives_its_results(unpack, release):
+    folder = unpack(release, "ray-objects", state="pickles") / "ray-objects"
     results = tune.Tuner.restore(folder).get_results()
     assert [result.metrics.get("loss") for result in results] == [None, 12, 11, 10]
     assert results.num_errors == 1
     assert results.get_best_result().config["x"] == 3
 
 
-def test_a_scripts_merge_loads_its_model(unpack):
-    state = unpack(SIXTH, "merge", state="pickles") / "merge"
+@pytest.mark.parametrize("release", [SIXTH, SEVENTH])
+def test_a_scripts_merge_loads_its_model(unpack, release):
+    state = unpack(release, "merge", state="pickles") / "merge"
     assert ripieno.load("last", state=state)(torch.ones(1, 1)).item() == 2
 
 
-def test_a_saved_wrapper_and_saved_training_arguments_load(unpack):
-    folder = unpack(SIXTH, "wrappers", state="pickles") / "wrappers/script/checkpoints"
+@pytest.mark.parametrize("release", [SIXTH, SEVENTH])
+def test_a_saved_wrapper_and_saved_training_arguments_load(unpack, release):
+    folder = unpack(release, "wrappers", state="pickles") / "wrappers/script/checkpoints"
     model = torch.load(folder / "model.pt", weights_only=False)
     arguments = torch.load(folder / "training_args.bin", weights_only=False)
     assert model(torch.ones(1, 1)).item() == 2

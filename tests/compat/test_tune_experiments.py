@@ -9,7 +9,7 @@ import ripieno
 from ripieno import tune
 from ripieno.orchestrator.replay.weight_verification import replay
 from tests.compat.compat_tune import RATES, STEPS
-from tests.compat.stored_releases import FIFTH, SIXTH
+from tests.compat.stored_releases import FIFTH, SEVENTH, SIXTH
 from tests.support.forked_command import Command
 
 pytestmark = pytest.mark.slow
@@ -33,14 +33,41 @@ def finish(folder):
     tune.Tuner.restore(folder).fit()
 
 
-@pytest.mark.parametrize("release", [FIFTH, SIXTH])
+@pytest.mark.parametrize("release", [FIFTH, SIXTH, SEVENTH])
 def test_a_finished_experiment_gives_its_results_and_replays(unpack, release):
     check_results(unpack(release, "grid", state="tune") / "grid")
 
 
-@pytest.mark.parametrize("release", [FIFTH, SIXTH])
+@pytest.mark.parametrize("release", [FIFTH, SIXTH, SEVENTH])
 def test_a_killed_experiment_is_finished(unpack, release, project):
     folder = unpack(release, "grid-killed", state="tune") / "grid-killed"
     with Command(f"{__name__}:finish", str(folder), output=project / "output", folder=project) as process:
         assert process.wait(PATIENCE_S) == 0, process.read_output()
     check_results(folder)
+
+
+def list_trials(folder):
+    """Return each trial's rate, its steps, its loss, and the losses that the searcher knew when it suggested it."""
+    results = tune.Tuner.restore(folder).get_results()
+    return [
+        (each.config["lr"], each.metrics["training_iteration"], each.metrics["loss"], each.config["earlier_loss"])
+        for each in results
+    ]
+
+
+def test_a_stopped_experiment_continues_with_the_state_of_its_searcher_and_scheduler(unpack, project):
+    state = unpack(SEVENTH, "stateful", "stateful-stopped", state="tune")
+    folder = state / "stateful-stopped"
+    expected = list_trials(state / "stateful")
+    assert [steps for _, steps, *_ in expected] == [STEPS, STEPS, STEPS, 1, STEPS]
+    assert [run.status for run in ripieno.runs(state=folder)] == ["interrupted"]
+    *finished, unfinished = list_trials(folder)
+    assert finished == expected[:2]
+    assert unfinished[:2] == (RATES[2], 2)
+
+    with Command(f"{__name__}:finish", str(folder), output=project / "output", folder=project) as process:
+        assert process.wait(PATIENCE_S) == 0, process.read_output()
+    assert list_trials(folder) == expected
+    (run,) = ripieno.runs(state=folder)
+    assert run.status == "done"
+    assert not replay(run.folder).differing

@@ -1,0 +1,33 @@
+"""A release's automatic checkpoint of a script is loaded. `compat_autosave.py` has the script."""
+
+import json
+
+import pytest
+import torch
+
+from ripieno.orchestrator.replay.weight_verification import replay
+from tests.compat.stored_releases import SEVENTH
+from tests.support.forked_command import start_command
+
+pytestmark = pytest.mark.slow
+
+PATIENCE_S = 250.0
+
+
+def test_a_stopped_script_continues_at_its_step_and_ends_as_an_uninterrupted_one(unpack, project):
+    state = unpack(SEVENTH, state="autosave")
+    folder = state / "script-stopped"
+    (manifest,) = folder.glob("autosave/*/manifest.json")
+    saved_step = json.loads(manifest.read_text())["step"]
+    expected = torch.load(state / "script/checkpoints/result.pt", weights_only=True)
+    assert 0 < saved_step < expected["steps"]
+    assert not list(folder.glob("checkpoints/*")), "the script has saved nothing itself"
+
+    words = ["resume", folder.name, "--state", str(state)]
+    with start_command(*words, output=project / "output", folder=project) as process:
+        assert process.wait(PATIENCE_S) == 0, process.read_output()
+    taken = [int(line) for line in (project / "steps.log").read_text().split()]
+    assert taken == list(range(saved_step + 1, expected["steps"] + 1)), process.read_output()
+    result = torch.load(folder / "checkpoints/result.pt", weights_only=True)
+    torch.testing.assert_close(result, expected)
+    assert not replay(folder).differing
