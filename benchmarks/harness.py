@@ -17,7 +17,7 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from ripieno.orchestrator.journal.code_version import hash_sources
+from ripieno.orchestrator.engine.journal.code_version import hash_sources
 
 FILE_WIDTH = 200  # line width when the output is not a terminal
 REFERENCE_LOOPS_PER_S = 2_330.0

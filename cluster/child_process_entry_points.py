@@ -6,7 +6,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from ripieno.code_importer import follow_import_path, is_copy
+from ripieno._shared.code_importer import follow_import_path, is_copy
 
 
 def make_python_command(module: str, *arguments: str) -> list[str]:

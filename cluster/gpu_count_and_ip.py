@@ -8,8 +8,8 @@ from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
 
+from ripieno._shared.private_names import get_private
 from ripieno.cluster.gpu_visibility import CUDA_VARIABLE, HIP_VARIABLE, ROCR_VARIABLE, read_visible_gpus
-from ripieno.private_names import get_private
 
 AMD_DRIVER = Path("/dev/kfd")
 

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 import psutil
 
+from ripieno._shared.machine_size import measure_machine
 from ripieno.cluster.gpu_visibility import read_visible_gpus
-from ripieno.machine_size import measure_machine
 
 
 class GpuUsage(NamedTuple):

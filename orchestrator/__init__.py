@@ -13,6 +13,6 @@ def __getattr__(name: str) -> object:
 
 
 if __name__ == "orchestrator":  # imported from a checkout by its top-level name
-    from ripieno.aliases import redirect
+    from ripieno._shared.aliases import redirect
 
     redirect(__name__)

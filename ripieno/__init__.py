@@ -8,8 +8,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ripieno.aliases import AliasFinder
-from ripieno.lazy_exports import import_export
+from ripieno._shared.aliases import AliasFinder
+from ripieno._shared.lazy_exports import import_export
 
 if TYPE_CHECKING:
     from ripieno import accelerate as accelerate
@@ -25,16 +25,16 @@ if TYPE_CHECKING:
     from ripieno import results as results
     from ripieno import tune as tune
     from ripieno import typing as typing
-    from ripieno.merge_function import merge
-    from ripieno.orchestrator.client.controller_client import Client
-    from ripieno.orchestrator.search_objectives.trial_api import Trial, TrialStopped, get_checkpoint, get_trial, report
-    from ripieno.orchestrator.searching import Choice, Float, Int, Option
+    from ripieno._api.merge_function import merge
+    from ripieno._api.run_functions import load, replay, resume, run, runs, simulate
+    from ripieno._api.searching import SearchResult, search
+    from ripieno._api.steering import steer
+    from ripieno._shared.run_logging import log_file, log_image, log_metrics, log_params, log_text
+    from ripieno.orchestrator.engine.spaces import Choice, Float, Int, Option
+    from ripieno.orchestrator.runs.client.controller_client import Client
+    from ripieno.orchestrator.runtime.user_code.callback_api import Callback, RunHandle
+    from ripieno.orchestrator.search.trials.trial_api import Trial, TrialStopped, get_checkpoint, get_trial, report
     from ripieno.orchestrator.spec import Spec
-    from ripieno.orchestrator.user_code.callback_api import Callback, RunHandle
-    from ripieno.run_functions import load, replay, resume, run, runs, simulate
-    from ripieno.run_logging import log_file, log_image, log_metrics, log_params, log_text
-    from ripieno.searching import SearchResult, search
-    from ripieno.steering import steer
     from ripieno.trainers import Each, Split, Step, Task, Total, Weighted
     from ripieno.trainers.tasks.federated_client import FederatedClient, get_federated_client
 
@@ -56,34 +56,34 @@ if not Path(__path__[0], "orchestrator").is_dir():
 sys.meta_path.insert(0, AliasFinder)
 
 _EXPORTS = {
-    "merge": "ripieno.merge_function",
-    "Client": "ripieno.orchestrator.client.controller_client",
-    "Trial": "ripieno.orchestrator.search_objectives.trial_api",
-    "TrialStopped": "ripieno.orchestrator.search_objectives.trial_api",
-    "get_checkpoint": "ripieno.orchestrator.search_objectives.trial_api",
-    "get_trial": "ripieno.orchestrator.search_objectives.trial_api",
-    "report": "ripieno.orchestrator.search_objectives.trial_api",
-    "Choice": "ripieno.orchestrator.searching",
-    "Float": "ripieno.orchestrator.searching",
-    "Int": "ripieno.orchestrator.searching",
-    "Option": "ripieno.orchestrator.searching",
+    "merge": "ripieno._api.merge_function",
+    "Client": "ripieno.orchestrator.runs.client.controller_client",
+    "Trial": "ripieno.orchestrator.search.trials.trial_api",
+    "TrialStopped": "ripieno.orchestrator.search.trials.trial_api",
+    "get_checkpoint": "ripieno.orchestrator.search.trials.trial_api",
+    "get_trial": "ripieno.orchestrator.search.trials.trial_api",
+    "report": "ripieno.orchestrator.search.trials.trial_api",
+    "Choice": "ripieno.orchestrator.engine.spaces",
+    "Float": "ripieno.orchestrator.engine.spaces",
+    "Int": "ripieno.orchestrator.engine.spaces",
+    "Option": "ripieno.orchestrator.engine.spaces",
     "Spec": "ripieno.orchestrator.spec",
-    "Callback": "ripieno.orchestrator.user_code.callback_api",
-    "RunHandle": "ripieno.orchestrator.user_code.callback_api",
-    "load": "ripieno.run_functions",
-    "replay": "ripieno.run_functions",
-    "resume": "ripieno.run_functions",
-    "run": "ripieno.run_functions",
-    "runs": "ripieno.run_functions",
-    "simulate": "ripieno.run_functions",
-    "log_file": "ripieno.run_logging",
-    "log_image": "ripieno.run_logging",
-    "log_metrics": "ripieno.run_logging",
-    "log_params": "ripieno.run_logging",
-    "log_text": "ripieno.run_logging",
-    "steer": "ripieno.steering",
-    "SearchResult": "ripieno.searching",
-    "search": "ripieno.searching",
+    "Callback": "ripieno.orchestrator.runtime.user_code.callback_api",
+    "RunHandle": "ripieno.orchestrator.runtime.user_code.callback_api",
+    "load": "ripieno._api.run_functions",
+    "replay": "ripieno._api.run_functions",
+    "resume": "ripieno._api.run_functions",
+    "run": "ripieno._api.run_functions",
+    "runs": "ripieno._api.run_functions",
+    "simulate": "ripieno._api.run_functions",
+    "log_file": "ripieno._shared.run_logging",
+    "log_image": "ripieno._shared.run_logging",
+    "log_metrics": "ripieno._shared.run_logging",
+    "log_params": "ripieno._shared.run_logging",
+    "log_text": "ripieno._shared.run_logging",
+    "steer": "ripieno._api.steering",
+    "SearchResult": "ripieno._api.searching",
+    "search": "ripieno._api.searching",
     "Each": "ripieno.trainers",
     "Split": "ripieno.trainers",
     "Step": "ripieno.trainers",

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from ripieno.lazy_exports import import_export
+from ripieno._shared.lazy_exports import import_export
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.own_loop.frameworks.accelerate_accelerator import (
+    from ripieno.orchestrator.scripts.frameworks.accelerate_accelerator import (
         BackupWorkersAccelerator,
         BalancedAccelerator,
     )
-    from ripieno.orchestrator.own_loop.frameworks.accelerate_batches import BalancedBatches, balance
+    from ripieno.orchestrator.scripts.frameworks.accelerate_batches import BalancedBatches, balance
 
 _EXPORTS = {
-    "BackupWorkersAccelerator": "ripieno.orchestrator.own_loop.frameworks.accelerate_accelerator",
-    "BalancedAccelerator": "ripieno.orchestrator.own_loop.frameworks.accelerate_accelerator",
-    "BalancedBatches": "ripieno.orchestrator.own_loop.frameworks.accelerate_batches",
-    "balance": "ripieno.orchestrator.own_loop.frameworks.accelerate_batches",
+    "BackupWorkersAccelerator": "ripieno.orchestrator.scripts.frameworks.accelerate_accelerator",
+    "BalancedAccelerator": "ripieno.orchestrator.scripts.frameworks.accelerate_accelerator",
+    "BalancedBatches": "ripieno.orchestrator.scripts.frameworks.accelerate_batches",
+    "balance": "ripieno.orchestrator.scripts.frameworks.accelerate_batches",
 }
 
 __all__ = ["BackupWorkersAccelerator", "BalancedAccelerator", "BalancedBatches", "balance"]

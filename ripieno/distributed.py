@@ -1,13 +1,13 @@
 """Balanced steps and backup workers for a script with its own training loop."""
 
-from ripieno.orchestrator.external_programs.replacements import is_replacement
-from ripieno.orchestrator.own_loop.backup_workers import BackupWorkers
-from ripieno.orchestrator.own_loop.balancing.balanced_loader import BalancedLoader, balance
-from ripieno.orchestrator.own_loop.balancing.balanced_step import Step
-from ripieno.orchestrator.own_loop.balancing.loss_check import check_rebatch
-from ripieno.orchestrator.own_loop.checkpointing.named_state import register_state
-from ripieno.orchestrator.own_loop.kept_loop.shared_loader import SharedLoader
-from ripieno.orchestrator.own_loop.ranks.default_process_group import init_process_group
+from ripieno.orchestrator.scripts.backup_workers import BackupWorkers
+from ripieno.orchestrator.scripts.balancing.balanced_loader import BalancedLoader, balance
+from ripieno.orchestrator.scripts.balancing.balanced_step import Step
+from ripieno.orchestrator.scripts.balancing.loss_check import check_rebatch
+from ripieno.orchestrator.scripts.checkpointing.named_state import register_state
+from ripieno.orchestrator.scripts.kept_loop.shared_loader import SharedLoader
+from ripieno.orchestrator.scripts.launch.replacements import is_replacement
+from ripieno.orchestrator.scripts.ranks.default_process_group import init_process_group
 
 __all__ = [
     "BackupWorkers",

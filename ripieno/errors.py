@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from ripieno.lazy_exports import import_export
+from ripieno._shared.lazy_exports import import_export
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.client.controller_client import TransferFailed
-    from ripieno.orchestrator.client.credentials_file import AccessFileInvalid, ControllerUnreachable
-    from ripieno.orchestrator.client.errors import NotSubmitted, Refused, TooManyRequests
+    from ripieno.orchestrator.engine.storage.run_lookup import NoSuchRun
     from ripieno.orchestrator.errors import (
         BadInput,
         JournalDamaged,
@@ -21,10 +19,12 @@ if TYPE_CHECKING:
         RipienoError,
         RunFailed,
     )
-    from ripieno.orchestrator.models.model_reference_resolution import SourceMissing
-    from ripieno.orchestrator.simulation.cluster_assumptions import CannotSimulate
+    from ripieno.orchestrator.runs.client.controller_client import TransferFailed
+    from ripieno.orchestrator.runs.client.credentials_file import AccessFileInvalid, ControllerUnreachable
+    from ripieno.orchestrator.runs.client.errors import NotSubmitted, Refused, TooManyRequests
+    from ripieno.orchestrator.runs.simulation.cluster_assumptions import CannotSimulate
+    from ripieno.orchestrator.runtime.models.model_reference_resolution import SourceMissing
     from ripieno.orchestrator.spec.validation_errors import SpecInvalid
-    from ripieno.orchestrator.storage.run_lookup import NoSuchRun
     from ripieno.trainers.errors import DataInvalid, LabelsMissing, ModelUnsupported, TrainersError, WeightsMismatch
     from ripieno.trainers.merging.errors import (
         DiskTooSmall,
@@ -40,12 +40,12 @@ if TYPE_CHECKING:
     from ripieno.trainers.model_compression.method_interface import CompressionInvalid
 
 _EXPORTS = {
-    "TransferFailed": "ripieno.orchestrator.client.controller_client",
-    "AccessFileInvalid": "ripieno.orchestrator.client.credentials_file",
-    "ControllerUnreachable": "ripieno.orchestrator.client.credentials_file",
-    "NotSubmitted": "ripieno.orchestrator.client.errors",
-    "Refused": "ripieno.orchestrator.client.errors",
-    "TooManyRequests": "ripieno.orchestrator.client.errors",
+    "TransferFailed": "ripieno.orchestrator.runs.client.controller_client",
+    "AccessFileInvalid": "ripieno.orchestrator.runs.client.credentials_file",
+    "ControllerUnreachable": "ripieno.orchestrator.runs.client.credentials_file",
+    "NotSubmitted": "ripieno.orchestrator.runs.client.errors",
+    "Refused": "ripieno.orchestrator.runs.client.errors",
+    "TooManyRequests": "ripieno.orchestrator.runs.client.errors",
     "BadInput": "ripieno.orchestrator.errors",
     "JournalDamaged": "ripieno.orchestrator.errors",
     "JournalHeld": "ripieno.orchestrator.errors",
@@ -54,11 +54,11 @@ _EXPORTS = {
     "NotGuarded": "ripieno.orchestrator.errors",
     "RipienoError": "ripieno.orchestrator.errors",
     "RunFailed": "ripieno.orchestrator.errors",
-    "SourceMissing": "ripieno.orchestrator.models.model_reference_resolution",
-    "CannotSimulate": "ripieno.orchestrator.simulation.cluster_assumptions",
+    "SourceMissing": "ripieno.orchestrator.runtime.models.model_reference_resolution",
+    "CannotSimulate": "ripieno.orchestrator.runs.simulation.cluster_assumptions",
     "OrderRefused": "ripieno.orchestrator.errors",
     "SpecInvalid": "ripieno.orchestrator.spec.validation_errors",
-    "NoSuchRun": "ripieno.orchestrator.storage.run_lookup",
+    "NoSuchRun": "ripieno.orchestrator.engine.storage.run_lookup",
     "DataInvalid": "ripieno.trainers.errors",
     "LabelsMissing": "ripieno.trainers.errors",
     "ModelUnsupported": "ripieno.trainers.errors",

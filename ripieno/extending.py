@@ -9,16 +9,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from ripieno.lazy_exports import import_export
+from ripieno._shared.lazy_exports import import_export
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.core.engine_interfaces import Quorum
-    from ripieno.orchestrator.core.event_and_action_types import Arrivals, Decision, Evidence, Retry, RoundTrip
-    from ripieno.orchestrator.quorum import Need
-    from ripieno.orchestrator.scheduling import Gpus, Job, Policy, State
-    from ripieno.orchestrator.searching.search_space import Space
-    from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Searcher, Segment, TrialRecord
-    from ripieno.orchestrator.searching.searchers.random import RandomSearch
+    from ripieno.orchestrator.controller.scheduling import Gpus, Job, Policy, State
+    from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
+    from ripieno.orchestrator.engine.core.event_and_action_types import Arrivals, Decision, Evidence, Retry, RoundTrip
+    from ripieno.orchestrator.engine.spaces.search_space import Space
+    from ripieno.orchestrator.search.methods.searcher_interface import Checkpoint, Scope, Searcher, Segment, TrialRecord
+    from ripieno.orchestrator.search.methods.searchers.random import RandomSearch
+    from ripieno.orchestrator.train.backup_workers import Need
     from ripieno.trainers.aggregation.aggregation_rule_interface import (
         AggregationResult,
         ClientRound,
@@ -44,24 +44,24 @@ if TYPE_CHECKING:
     from ripieno.trainers.weights.factorized_tensor import Factor, FactoredTensor
 
 _EXPORTS = {
-    "Quorum": "ripieno.orchestrator.core.engine_interfaces",
-    "Arrivals": "ripieno.orchestrator.core.event_and_action_types",
-    "Decision": "ripieno.orchestrator.core.event_and_action_types",
-    "Evidence": "ripieno.orchestrator.core.event_and_action_types",
-    "Retry": "ripieno.orchestrator.core.event_and_action_types",
-    "RoundTrip": "ripieno.orchestrator.core.event_and_action_types",
-    "Need": "ripieno.orchestrator.quorum",
-    "Gpus": "ripieno.orchestrator.scheduling",
-    "Job": "ripieno.orchestrator.scheduling",
-    "Policy": "ripieno.orchestrator.scheduling",
-    "State": "ripieno.orchestrator.scheduling",
-    "Space": "ripieno.orchestrator.searching.search_space",
-    "Checkpoint": "ripieno.orchestrator.searching.searcher_interface",
-    "Scope": "ripieno.orchestrator.searching.searcher_interface",
-    "Searcher": "ripieno.orchestrator.searching.searcher_interface",
-    "Segment": "ripieno.orchestrator.searching.searcher_interface",
-    "TrialRecord": "ripieno.orchestrator.searching.searcher_interface",
-    "RandomSearch": "ripieno.orchestrator.searching.searchers.random",
+    "Quorum": "ripieno.orchestrator.engine.core.engine_interfaces",
+    "Arrivals": "ripieno.orchestrator.engine.core.event_and_action_types",
+    "Decision": "ripieno.orchestrator.engine.core.event_and_action_types",
+    "Evidence": "ripieno.orchestrator.engine.core.event_and_action_types",
+    "Retry": "ripieno.orchestrator.engine.core.event_and_action_types",
+    "RoundTrip": "ripieno.orchestrator.engine.core.event_and_action_types",
+    "Need": "ripieno.orchestrator.train.backup_workers",
+    "Gpus": "ripieno.orchestrator.controller.scheduling",
+    "Job": "ripieno.orchestrator.controller.scheduling",
+    "Policy": "ripieno.orchestrator.controller.scheduling",
+    "State": "ripieno.orchestrator.controller.scheduling",
+    "Space": "ripieno.orchestrator.engine.spaces.search_space",
+    "Checkpoint": "ripieno.orchestrator.search.methods.searcher_interface",
+    "Scope": "ripieno.orchestrator.search.methods.searcher_interface",
+    "Searcher": "ripieno.orchestrator.search.methods.searcher_interface",
+    "Segment": "ripieno.orchestrator.search.methods.searcher_interface",
+    "TrialRecord": "ripieno.orchestrator.search.methods.searcher_interface",
+    "RandomSearch": "ripieno.orchestrator.search.methods.searchers.random",
     "AggregationResult": "ripieno.trainers.aggregation.aggregation_rule_interface",
     "ClientRound": "ripieno.trainers.aggregation.aggregation_rule_interface",
     "Cohort": "ripieno.trainers.aggregation.aggregation_rule_interface",

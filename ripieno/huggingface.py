@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from ripieno.lazy_exports import import_export
+from ripieno._shared.lazy_exports import import_export
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.own_loop.transformers_trainer import (
+    from ripieno.orchestrator.scripts.frameworks.transformers_trainer import (
         BackupWorkersArguments,
         BackupWorkersTrainer,
         BalancedTrainer,
     )
 
 _EXPORTS = {
-    "BackupWorkersArguments": "ripieno.orchestrator.own_loop.transformers_trainer",
-    "BackupWorkersTrainer": "ripieno.orchestrator.own_loop.transformers_trainer",
-    "BalancedTrainer": "ripieno.orchestrator.own_loop.transformers_trainer",
+    "BackupWorkersArguments": "ripieno.orchestrator.scripts.frameworks.transformers_trainer",
+    "BackupWorkersTrainer": "ripieno.orchestrator.scripts.frameworks.transformers_trainer",
+    "BalancedTrainer": "ripieno.orchestrator.scripts.frameworks.transformers_trainer",
 }
 
 __all__ = ["BackupWorkersArguments", "BackupWorkersTrainer", "BalancedTrainer", "HuggingFaceTask"]

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from ripieno.lazy_exports import import_export
+from ripieno._shared.lazy_exports import import_export
 from ripieno.trainers.tasks.lightning import LightningTask
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.own_loop.frameworks.lightning_strategy import BackupWorkersStrategy, BalancedStrategy
+    from ripieno.orchestrator.scripts.frameworks.lightning_strategy import BackupWorkersStrategy, BalancedStrategy
 
 _EXPORTS = {
-    "BackupWorkersStrategy": "ripieno.orchestrator.own_loop.frameworks.lightning_strategy",
-    "BalancedStrategy": "ripieno.orchestrator.own_loop.frameworks.lightning_strategy",
+    "BackupWorkersStrategy": "ripieno.orchestrator.scripts.frameworks.lightning_strategy",
+    "BalancedStrategy": "ripieno.orchestrator.scripts.frameworks.lightning_strategy",
 }
 
 __all__ = ["BackupWorkersStrategy", "BalancedStrategy", "LightningTask"]

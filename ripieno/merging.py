@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING, Any
 
-from ripieno.lazy_exports import import_export
+from ripieno._shared.lazy_exports import import_export
 
 if TYPE_CHECKING:
     from ripieno.trainers.merging import (

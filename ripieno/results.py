@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from ripieno.lazy_exports import import_export
+from ripieno._shared.lazy_exports import import_export
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.client.admin_calls import AuditEntry, Node, NodeFault, NodeHolder, Usage, User
-    from ripieno.orchestrator.client.credentials_file import Access
-    from ripieno.orchestrator.client.response_types import Cluster, Holder, SubmittedRun
-    from ripieno.orchestrator.client.run_status import Status
-    from ripieno.orchestrator.journal.lock import LockHolder
-    from ripieno.orchestrator.progress.progress_statistics import Frame, WorkerStatus
-    from ripieno.orchestrator.replay.run_status import Run
-    from ripieno.orchestrator.simulation.per_quorum_results import Row, SimulationResult
-    from ripieno.orchestrator.simulation.simulated_training_run import Point
-    from ripieno.orchestrator.summary.run_outcome_types import (
+    from ripieno.orchestrator.engine.journal.lock import LockHolder
+    from ripieno.orchestrator.runs.client.admin_calls import AuditEntry, Node, NodeFault, NodeHolder, Usage, User
+    from ripieno.orchestrator.runs.client.credentials_file import Access
+    from ripieno.orchestrator.runs.client.response_types import Cluster, Holder, SubmittedRun
+    from ripieno.orchestrator.runs.client.run_status import Status
+    from ripieno.orchestrator.runs.replay.run_status import Run
+    from ripieno.orchestrator.runs.simulation.per_quorum_results import Row, SimulationResult
+    from ripieno.orchestrator.runs.simulation.simulated_training_run import Point
+    from ripieno.orchestrator.runs.terminal.progress_statistics import Frame, WorkerStatus
+    from ripieno.orchestrator.runtime.summary.run_outcome_types import (
         Faults,
         Outcome,
         ReplayResult,
@@ -26,30 +26,30 @@ if TYPE_CHECKING:
     )
 
 _EXPORTS = {
-    "AuditEntry": "ripieno.orchestrator.client.admin_calls",
-    "Node": "ripieno.orchestrator.client.admin_calls",
-    "NodeFault": "ripieno.orchestrator.client.admin_calls",
-    "NodeHolder": "ripieno.orchestrator.client.admin_calls",
-    "Usage": "ripieno.orchestrator.client.admin_calls",
-    "User": "ripieno.orchestrator.client.admin_calls",
-    "Access": "ripieno.orchestrator.client.credentials_file",
-    "Cluster": "ripieno.orchestrator.client.response_types",
-    "Holder": "ripieno.orchestrator.client.response_types",
-    "SubmittedRun": "ripieno.orchestrator.client.response_types",
-    "Status": "ripieno.orchestrator.client.run_status",
-    "LockHolder": "ripieno.orchestrator.journal.lock",
-    "Frame": "ripieno.orchestrator.progress.progress_statistics",
-    "WorkerStatus": "ripieno.orchestrator.progress.progress_statistics",
-    "Run": "ripieno.orchestrator.replay.run_status",
-    "Row": "ripieno.orchestrator.simulation.per_quorum_results",
-    "SimulationResult": "ripieno.orchestrator.simulation.per_quorum_results",
-    "Point": "ripieno.orchestrator.simulation.simulated_training_run",
-    "Faults": "ripieno.orchestrator.summary.run_outcome_types",
-    "Outcome": "ripieno.orchestrator.summary.run_outcome_types",
-    "ReplayResult": "ripieno.orchestrator.summary.run_outcome_types",
-    "TimeSaved": "ripieno.orchestrator.summary.run_outcome_types",
-    "Waiting": "ripieno.orchestrator.summary.run_outcome_types",
-    "WorkerStats": "ripieno.orchestrator.summary.run_outcome_types",
+    "AuditEntry": "ripieno.orchestrator.runs.client.admin_calls",
+    "Node": "ripieno.orchestrator.runs.client.admin_calls",
+    "NodeFault": "ripieno.orchestrator.runs.client.admin_calls",
+    "NodeHolder": "ripieno.orchestrator.runs.client.admin_calls",
+    "Usage": "ripieno.orchestrator.runs.client.admin_calls",
+    "User": "ripieno.orchestrator.runs.client.admin_calls",
+    "Access": "ripieno.orchestrator.runs.client.credentials_file",
+    "Cluster": "ripieno.orchestrator.runs.client.response_types",
+    "Holder": "ripieno.orchestrator.runs.client.response_types",
+    "SubmittedRun": "ripieno.orchestrator.runs.client.response_types",
+    "Status": "ripieno.orchestrator.runs.client.run_status",
+    "LockHolder": "ripieno.orchestrator.engine.journal.lock",
+    "Frame": "ripieno.orchestrator.runs.terminal.progress_statistics",
+    "WorkerStatus": "ripieno.orchestrator.runs.terminal.progress_statistics",
+    "Run": "ripieno.orchestrator.runs.replay.run_status",
+    "Row": "ripieno.orchestrator.runs.simulation.per_quorum_results",
+    "SimulationResult": "ripieno.orchestrator.runs.simulation.per_quorum_results",
+    "Point": "ripieno.orchestrator.runs.simulation.simulated_training_run",
+    "Faults": "ripieno.orchestrator.runtime.summary.run_outcome_types",
+    "Outcome": "ripieno.orchestrator.runtime.summary.run_outcome_types",
+    "ReplayResult": "ripieno.orchestrator.runtime.summary.run_outcome_types",
+    "TimeSaved": "ripieno.orchestrator.runtime.summary.run_outcome_types",
+    "Waiting": "ripieno.orchestrator.runtime.summary.run_outcome_types",
+    "WorkerStats": "ripieno.orchestrator.runtime.summary.run_outcome_types",
 }
 
 __all__ = [

@@ -17,26 +17,26 @@ from typing import Any
 import ray.tune
 from ray.tune.result import DEFAULT_METRIC
 
-from ripieno import run_functions, searching
-from ripieno.orchestrator.compat import stored_tune_experiments
+from ripieno._api import run_functions, searching
+from ripieno.orchestrator.engine.storage.run_lookup import LAST, find_run
 from ripieno.orchestrator.errors import BadInput, ObjectiveNotPicklable, RunFailed
-from ripieno.orchestrator.location.decision import choose_location
-from ripieno.orchestrator.location.entry_points import PYTHON_TUNE, Call, delegate
-from ripieno.orchestrator.replay.stored_run_reader import read_run
-from ripieno.orchestrator.running.advisor_attachment import load_advisor, restore_advisor
-from ripieno.orchestrator.running.script_call_identity import identify_by
-from ripieno.orchestrator.running.script_calls import describe_call
-from ripieno.orchestrator.running.script_cluster import choose_workers
-from ripieno.orchestrator.running.stored_tune_results import read_analysis
-from ripieno.orchestrator.running.tune_tracking import adopt_logger, find_logger, nest_logged_trials
-from ripieno.orchestrator.search_objectives.advisor_handover import Handover
-from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes
-from ripieno.orchestrator.storage.run_lookup import LAST, find_run
-from ripieno.orchestrator.tune_adapter.param_space import ParamSpace
-from ripieno.orchestrator.tune_adapter.trial_objective import TuneObjective
-from ripieno.orchestrator.tune_adapter.trial_parameters import TrialParameters, load_arguments
-from ripieno.orchestrator.tune_adapter.tune_advisor import TuneAdvisor
-from ripieno.orchestrator.tune_adapter.tuner_settings import prepare_experiment, refuse
+from ripieno.orchestrator.runs.compat import stored_tune_experiments
+from ripieno.orchestrator.runs.from_python.script_call_identity import identify_by
+from ripieno.orchestrator.runs.from_python.script_calls import describe_call
+from ripieno.orchestrator.runs.from_python.script_cluster import choose_workers
+from ripieno.orchestrator.runs.from_python.stored_tune_results import read_analysis
+from ripieno.orchestrator.runs.from_python.tune_tracking import adopt_logger, find_logger, nest_logged_trials
+from ripieno.orchestrator.runs.lifecycle.advisor_attachment import load_advisor, restore_advisor
+from ripieno.orchestrator.runs.location.decision import choose_location
+from ripieno.orchestrator.runs.location.entry_points import PYTHON_TUNE, Call, delegate
+from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+from ripieno.orchestrator.search.trials.advisor_handover import Handover
+from ripieno.orchestrator.search.trials.objective_pickling import dump_bytes
+from ripieno.orchestrator.search.tune.param_space import ParamSpace
+from ripieno.orchestrator.search.tune.trial_objective import TuneObjective
+from ripieno.orchestrator.search.tune.trial_parameters import TrialParameters, load_arguments
+from ripieno.orchestrator.search.tune.tune_advisor import TuneAdvisor
+from ripieno.orchestrator.search.tune.tuner_settings import prepare_experiment, refuse
 
 __all__ = ["Tuner", "run", "with_parameters"]
 

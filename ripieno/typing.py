@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from ripieno.lazy_exports import import_export
+from ripieno._shared.lazy_exports import import_export
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.core.event_and_action_types import Json
-    from ripieno.orchestrator.search_objectives.trial_api import Metrics
-    from ripieno.orchestrator.searching.search_space import Config, Domain, Parameter
-    from ripieno.orchestrator.simulation.cluster_assumptions import Assumptions
+    from ripieno.orchestrator.engine.core.event_and_action_types import Json
+    from ripieno.orchestrator.engine.spaces.search_space import Config, Domain, Parameter
+    from ripieno.orchestrator.runs.simulation.cluster_assumptions import Assumptions
+    from ripieno.orchestrator.search.trials.trial_api import Metrics
     from ripieno.orchestrator.spec.validation_errors import Keys, Problem
     from ripieno.trainers.data.arrow.column_selection import Nulls
     from ripieno.trainers.tabular_files.path_resolution import Paths
@@ -19,12 +19,12 @@ if TYPE_CHECKING:
     from ripieno.trainers.tensors.safetensors_encoding import Tensors
 
 _EXPORTS = {
-    "Json": "ripieno.orchestrator.core.event_and_action_types",
-    "Metrics": "ripieno.orchestrator.search_objectives.trial_api",
-    "Config": "ripieno.orchestrator.searching.search_space",
-    "Domain": "ripieno.orchestrator.searching.search_space",
-    "Parameter": "ripieno.orchestrator.searching.search_space",
-    "Assumptions": "ripieno.orchestrator.simulation.cluster_assumptions",
+    "Json": "ripieno.orchestrator.engine.core.event_and_action_types",
+    "Metrics": "ripieno.orchestrator.search.trials.trial_api",
+    "Config": "ripieno.orchestrator.engine.spaces.search_space",
+    "Domain": "ripieno.orchestrator.engine.spaces.search_space",
+    "Parameter": "ripieno.orchestrator.engine.spaces.search_space",
+    "Assumptions": "ripieno.orchestrator.runs.simulation.cluster_assumptions",
     "Keys": "ripieno.orchestrator.spec.validation_errors",
     "Problem": "ripieno.orchestrator.spec.validation_errors",
     "Nulls": "ripieno.trainers.data.arrow.column_selection",

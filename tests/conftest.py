@@ -50,7 +50,7 @@ QUICK_TESTS = (
 @pytest.fixture(autouse=True)
 def _disable_prestart(monkeypatch: pytest.MonkeyPatch) -> None:
     """Do not prestart Ray or workers for runs inside the test process."""
-    monkeypatch.setattr("ripieno.orchestrator.workers.ray_prestart.Prestart.begin", lambda ahead, spec: None)
+    monkeypatch.setattr("ripieno.orchestrator.runtime.workers.ray_prestart.Prestart.begin", lambda ahead, spec: None)
 
 
 @pytest.fixture(autouse=True)
@@ -172,5 +172,5 @@ def _forget_mlflow_choices():
 def _detach_from_run():
     """A test that sets up a worker in this process would redirect the MLflow calls of all later tests."""
     yield
-    if capture := sys.modules.get("ripieno.orchestrator.workers.output_capture"):
+    if capture := sys.modules.get("ripieno.orchestrator.runtime.workers.output_capture"):
         capture._attached.close()

@@ -17,6 +17,6 @@ else:
 
 
 if __name__ == "trainers":  # imported from a checkout by its top-level name
-    from ripieno.aliases import redirect
+    from ripieno._shared.aliases import redirect
 
     redirect(__name__)

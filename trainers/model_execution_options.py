@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal, TypeAlias
 
 from msgspec import Meta, Struct
 
-from ripieno import behaviors
+from ripieno._shared import behaviors
 
 Precision: TypeAlias = Literal["float32", "bfloat16", "float16"]
 

@@ -15,7 +15,7 @@ from math import log, sqrt
 from pathlib import Path
 from statistics import fmean, median
 
-from ripieno.orchestrator.worker_pools.latency_models import Latency, LogNormal
+from ripieno.orchestrator.engine.worker_pools.latency_models import Latency, LogNormal
 
 SOURCE = "Alibaba Group, cluster-trace-gpu-v2020, mini-batch-time, CC-BY-4.0"
 SPREAD = "coefficient_variation.csv"

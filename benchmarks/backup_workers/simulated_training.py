@@ -11,14 +11,14 @@ from statistics import fmean
 
 import numpy as np
 
-from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.engine_interfaces import Quorum
-from ripieno.orchestrator.core.event_and_action_types import Ref, Work
-from ripieno.orchestrator.strategies.training import SyncTraining, SyncTrainingSettings
-from ripieno.orchestrator.strategies.training.sync_training_settings import LearningRate
-from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency
-from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.engine.core import Core
+from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
+from ripieno.orchestrator.engine.core.event_and_action_types import Ref, Work
+from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.train.strategy import SyncTraining, SyncTrainingSettings
+from ripieno.orchestrator.train.strategy.sync_training_settings import LearningRate
 from tests.unit.quorum.sgd_simulation import Array, Objective
 
 WORKERS = 16

@@ -17,7 +17,7 @@ from torch.utils.data import Dataset, TensorDataset
 
 from examples.gpt.task import Bytes, Gpt
 from ripieno import Split, Task, Weighted
-from ripieno.orchestrator.worker_pools.latency_models import LogNormal, Model, Pareto, Uniform, hash_to_uniform
+from ripieno.orchestrator.engine.worker_pools.latency_models import LogNormal, Model, Pareto, Uniform, hash_to_uniform
 
 SAMPLES, MEAN_S = 400, 0.04
 COSTS: dict[str, Model] = {"uniform": Uniform(0.2, 1.8), "log-normal": LogNormal(1.0), "Pareto 1.5": Pareto(1.5)}

@@ -19,13 +19,13 @@ import torch
 
 from benchmarks.harness import Report
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.engine_interfaces import Pool
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.engine.core.engine_interfaces import Pool
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.trainers import keep_freed_memory, make_deterministic
 from ripieno.trainers.gradient_compression import CODECS, make_codec
 from ripieno.trainers.gradient_compression.chunked_encoding import decode, describe_codes, encode

@@ -17,11 +17,11 @@ from itertools import count
 from pathlib import Path
 
 from ripieno.orchestrator.cli.queue_commands import MAX_FINISHED_SHOWN, MAX_QUEUED_SHOWN
-from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.client.credentials_file import ControllerUnreachable
-from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES, Packages
+from ripieno.orchestrator.runs.client.controller_client import Client
+from ripieno.orchestrator.runs.client.credentials_file import ControllerUnreachable
+from ripieno.orchestrator.runs.client.errors import Refused
 from ripieno.protos import controller_pb2 as pb
 
 SPEC = {"task": "task:Task", "train": {"workers": 1, "epochs": 1}}

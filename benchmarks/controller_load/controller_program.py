@@ -16,7 +16,7 @@ from ripieno.orchestrator.controller.grpc_service import ServiceSettings
 from ripieno.orchestrator.controller.main_loop import serve
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import Controller
-from ripieno.orchestrator.scheduling import Goodput
+from ripieno.orchestrator.controller.scheduling import Goodput
 
 PORT = 7300
 RUN_S = 10.0

@@ -20,22 +20,22 @@ from playwright.sync_api import Browser
 from benchmarks.harness import Report
 from benchmarks.scalability.control_plane import StepLimit, make_spec, open_virtual_pool
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.client.credentials_file import FILE
-from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
-from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.journal.records import Ended, Started
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.engine.journal.file_journal import FileJournal
+from ripieno.orchestrator.engine.journal.records import Ended, Started
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.runs.client.credentials_file import FILE
+from ripieno.orchestrator.runs.client.run_status import Status
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runtime.summary.run_outcome_file import save_outcome
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.search.trials.search_trial_worker import make_debug_executor
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.summary.run_outcome_file import save_outcome
-from ripieno.orchestrator.summary.run_outcome_types import Outcome
-from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
-from ripieno.orchestrator.workers.search_trial_worker import make_debug_executor
 from tests.support.browser import CHROMIUM, LAST_CHART, open_window, start_browser
 
 AWAIT_ELEMENT = """selector => new Promise((found, fail) => {

@@ -12,7 +12,7 @@ from pathlib import Path
 from benchmarks.fine_tuning_memory.memory_sampler import sample_memory
 from benchmarks.fine_tuning_memory.plain_loop import BATCH, CHECKPOINT, LEARNING_RATE, MAX_LENGTH
 from benchmarks.harness import Report
-from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
+from ripieno.orchestrator.engine.storage.run_folder import get_shared_memory_path
 
 PACKAGE = "benchmarks.fine_tuning_memory"
 

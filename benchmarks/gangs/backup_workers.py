@@ -17,9 +17,9 @@ from typing import Any
 from benchmarks.gangs.settings import BATCH, CLIP_NORM
 from benchmarks.harness import Report
 from ripieno import run
-from ripieno.orchestrator.core.event_and_action_types import EventBatch
-from ripieno.orchestrator.replay.stored_run_reader import read_run
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
+from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch
+from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+from ripieno.orchestrator.runs.state_machine_factory import build_core
 
 WORKERS, SLOWER = 3, 5
 MODEL = {"width": 64, "layers": 2, "heads": 4}

@@ -21,12 +21,12 @@ from statistics import fmean, stdev
 from typing import Any, NamedTuple
 
 from benchmarks.harness import Report
-from ripieno.orchestrator.simulation.simulated_gradient_computation import TaskLearner
-from ripieno.orchestrator.simulation.simulated_training_run import VirtualRun, run_virtually
+from ripieno.orchestrator.engine.worker_pools.latency_models import Change, Constant, Latency
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.runs.simulation.simulated_gradient_computation import TaskLearner
+from ripieno.orchestrator.runs.simulation.simulated_training_run import VirtualRun, run_virtually
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.worker_pools.latency_models import Change, Constant, Latency
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.trainers import Split
 
 WORKERS, STEPS, BATCH = 8, 30, 16

@@ -12,7 +12,7 @@ import torch
 from benchmarks.harness import describe_range
 from benchmarks.merge_quality.fine_tuned_models import FineTunes, fine_tune_all
 from benchmarks.merge_quality.image_tasks import FINE_TUNING, Data, Weights, accuracy, model, train, train_epochs
-from ripieno.orchestrator.verbs.merge.strategy.greedy_soup import GreedySoup
+from ripieno.orchestrator.merge.strategy.greedy_soup import GreedySoup
 
 PART = "training"
 SOURCES = 4

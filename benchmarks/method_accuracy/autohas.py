@@ -25,23 +25,23 @@ from benchmarks.method_accuracy.hyperparameter_grid import (
     grid_cost,
     load_accuracies,
 )
-from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy
-from ripieno.orchestrator.core.event_and_action_types import WorkResult
-from ripieno.orchestrator.quorum import First, Full
-from ripieno.orchestrator.searching.autohas_policy_metrics import find_most_likely
-from ripieno.orchestrator.searching.search_space import Config
-from ripieno.orchestrator.searching.searcher_interface import Scope
-from ripieno.orchestrator.searching.searchers import SuccessiveHalving
-from ripieno.orchestrator.searching.space_discretization import build_config, discretize
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas, AutohasSettings, Weights
-from ripieno.orchestrator.verbs.search.strategy.best_configuration_selection import FinalSelectionSettings
-from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrialPlan
-from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
-from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
-from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
-from ripieno.orchestrator.workers.work_item_execution import make_executor
+from ripieno.orchestrator.engine.core import Core
+from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
+from ripieno.orchestrator.engine.core.event_and_action_types import WorkResult
+from ripieno.orchestrator.engine.spaces.search_space import Config
+from ripieno.orchestrator.engine.spaces.space_discretization import build_config, discretize
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.runtime.workers.work_item_execution import make_executor
+from ripieno.orchestrator.search.autohas.strategy.autohas import Autohas, AutohasSettings, Weights
+from ripieno.orchestrator.search.autohas.strategy.autohas_policy_metrics import find_most_likely
+from ripieno.orchestrator.search.methods.searcher_interface import Scope
+from ripieno.orchestrator.search.methods.searchers import SuccessiveHalving
+from ripieno.orchestrator.search.strategy.best_configuration_selection import FinalSelectionSettings
+from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
+from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
+from ripieno.orchestrator.train.backup_workers import First, Full
 from ripieno.trainers import Context, Split
 
 SEEDS, QUICK_SEEDS = 10, 3

@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import Any
 
-from ripieno.orchestrator.simulation.simulated_gradient_computation import TaskLearner
-from ripieno.orchestrator.simulation.simulated_training_run import run_virtually
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.runs.simulation.simulated_gradient_computation import TaskLearner
+from ripieno.orchestrator.runs.simulation.simulated_training_run import run_virtually
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 
 SEEDS, QUICK_SEEDS = 5, 1
 SAMPLES, WORKERS, EPOCHS = 32, 8, 10

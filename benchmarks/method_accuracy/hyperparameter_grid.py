@@ -20,8 +20,8 @@ from sklearn.model_selection import train_test_split
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from ripieno.orchestrator.searching.search_space import Choice, Config, Parameter, Space
-from ripieno.orchestrator.searching.trial_settings import TrialSettings
+from ripieno.orchestrator.engine.spaces.search_space import Choice, Config, Parameter, Space
+from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
 from ripieno.trainers import Context, Split, Task, run_kind
 
 Cell: TypeAlias = tuple[int, str, float]

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from benchmarks.harness import Report
 from benchmarks.multi_node.launch import Job, make_spec
 from benchmarks.multi_node.model_and_data import BATCH_SIZE
-from ripieno.orchestrator.simulation import Assumptions, SimulationResult, simulate_quorums
+from ripieno.orchestrator.runs.simulation import Assumptions, SimulationResult, simulate_quorums
 from ripieno.orchestrator.spec import Spec
 
 TESTBED_LATENCY_S = 50e-6

@@ -16,15 +16,15 @@ from typing import Any
 
 from benchmarks.harness import Report
 from benchmarks.overlap.slow_links import HOST, SlowLinkLauncher
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
-from ripieno.orchestrator.running.run_lifecycle import start
-from ripieno.orchestrator.simulation.simulated_gradient_computation import TaskLearner
-from ripieno.orchestrator.simulation.simulated_training_run import run_virtually
+from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.worker_pools.latency_models import Latency
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.simulation.simulated_gradient_computation import TaskLearner
+from ripieno.orchestrator.runs.simulation.simulated_training_run import run_virtually
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
+from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.worker_pools.latency_models import Latency
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
-from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 
 MBIT_PER_S = (1000, 40, 20, 10)
 INNER = {"adamw": {"name": "adamw", "lr": 0.001}, "sgd": {"name": "sgd", "lr": 0.05}}

@@ -11,8 +11,8 @@ from threading import Thread
 
 from ripieno.cluster.launchers import LocalProcesses, Member
 from ripieno.cluster.launchers.launcher_interface import Watcher
-from ripieno.orchestrator.core.event_and_action_types import WORKER
-from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings
+from ripieno.orchestrator.engine.core.event_and_action_types import WORKER
+from ripieno.orchestrator.runtime.workers.worker_main_loop import WorkerSettings
 
 HOST = "127.0.0.1"
 PIECE_BYTES = 1 << 16

@@ -23,15 +23,24 @@ from benchmarks.harness import Report
 from benchmarks.scalability import stub_workers
 from benchmarks.scalability.member_loop import measure_member_s
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.event_and_action_types import LEASE, STEPS, TERMS, Actions, EventBatch, Ref, Result, Work
-from ripieno.orchestrator.html_report.report import write_report
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.engine.core.event_and_action_types import (
+    LEASE,
+    STEPS,
+    TERMS,
+    Actions,
+    EventBatch,
+    Ref,
+    Result,
+    Work,
+)
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency
+from ripieno.orchestrator.engine.worker_pools.remote_pool import RemotePool
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Reply, VirtualPool
+from ripieno.orchestrator.runs.html_report.report import write_report
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency
-from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
-from ripieno.orchestrator.worker_pools.simulated_pool import Reply, VirtualPool
 
 WARM_UP, STEPS_TIMED, VIRTUAL_WORKERS = 255, 700, 8  # leases reach their full length during the warm-up
 

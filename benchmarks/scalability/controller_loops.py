@@ -8,7 +8,7 @@ from benchmarks.scalability.loop_interface import Loop, Run
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import Controller
-from ripieno.orchestrator.scheduling import Goodput
+from ripieno.orchestrator.controller.scheduling import Goodput
 from tests.support.virtual_engines import VirtualEngines
 
 

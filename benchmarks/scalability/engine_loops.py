@@ -8,28 +8,28 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.scalability.loop_interface import Loop, Run
-from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy
-from ripieno.orchestrator.core.event_and_action_types import EventBatch, Json, Ref, Work
-from ripieno.orchestrator.journal.in_memory_journal import MemoryJournal
-from ripieno.orchestrator.journal.records import Snapshot
-from ripieno.orchestrator.quorum import First, Full, make_quorum
-from ripieno.orchestrator.running.engine_event_loop import Engine
-from ripieno.orchestrator.searching.search_space import Float, Parameter, Space
-from ripieno.orchestrator.searching.searcher_interface import Scope
-from ripieno.orchestrator.searching.searchers import SEARCHERS
-from ripieno.orchestrator.searching.trial_settings import TrialSettings
-from ripieno.orchestrator.strategies.training import SyncTraining, SyncTrainingSettings
-from ripieno.orchestrator.summary.run_statistics import Summary
-from ripieno.orchestrator.verbs.federate.strategy.fedbuff import BufferedFederation
-from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings, Rounds
-from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation
-from ripieno.orchestrator.verbs.merge.strategy.best_merge_selection import MergeStrategy
-from ripieno.orchestrator.verbs.merge.strategy.merge_settings import MergeSettings, MethodChoice
-from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrialPlan
-from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
-from ripieno.orchestrator.worker_pools.latency_models import Latency, ShiftedExponential, hash_to_uniform
-from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.engine.core import Core
+from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
+from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Json, Ref, Work
+from ripieno.orchestrator.engine.journal.in_memory_journal import MemoryJournal
+from ripieno.orchestrator.engine.journal.records import Snapshot
+from ripieno.orchestrator.engine.spaces.search_space import Float, Parameter, Space
+from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
+from ripieno.orchestrator.engine.worker_pools.latency_models import Latency, ShiftedExponential, hash_to_uniform
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.federate.strategy.fedbuff import BufferedFederation
+from ripieno.orchestrator.federate.strategy.settings_and_metrics import FederationSettings, Rounds
+from ripieno.orchestrator.federate.strategy.synchronous_rounds import Federation
+from ripieno.orchestrator.merge.strategy.best_merge_selection import MergeStrategy
+from ripieno.orchestrator.merge.strategy.merge_settings import MergeSettings, MethodChoice
+from ripieno.orchestrator.runs.lifecycle.engine_event_loop import Engine
+from ripieno.orchestrator.runs.statistics.run_statistics import Summary
+from ripieno.orchestrator.search.methods.searcher_interface import Scope
+from ripieno.orchestrator.search.methods.searchers import SEARCHERS
+from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
+from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
+from ripieno.orchestrator.train.backup_workers import First, Full, make_quorum
+from ripieno.orchestrator.train.strategy import SyncTraining, SyncTrainingSettings
 
 WORKERS = 8
 MODEL_BASED, SUGGESTIONS = ("tpe", "gp", "nsga2"), 8

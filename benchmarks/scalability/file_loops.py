@@ -8,13 +8,13 @@ from pathlib import Path
 import torch
 
 from benchmarks.scalability.loop_interface import Loop, Run
-from ripieno.orchestrator.core.event_and_action_types import EventBatch, Ref, Result, Row
-from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.models.trial_table_rows import TrialRow
-from ripieno.orchestrator.replay.run_status import list_all_runs
-from ripieno.orchestrator.verbs.federate.results.tables import draw_histogram, write_partition, write_rounds
-from ripieno.orchestrator.verbs.search.results.tables import SearchObjectives, write_trial_files
+from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Ref, Result, Row
+from ripieno.orchestrator.engine.journal.file_journal import FileJournal
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.federate.results.tables import draw_histogram, write_partition, write_rounds
+from ripieno.orchestrator.runs.replay.run_status import list_all_runs
+from ripieno.orchestrator.runtime.models.trial_table_rows import TrialRow
+from ripieno.orchestrator.search.results.tables import SearchObjectives, write_trial_files
 from ripieno.trainers.data.client_partition import count_client_labels
 
 

@@ -10,14 +10,14 @@ import msgspec
 from msgspec.structs import replace
 
 from benchmarks.scalability.stub_workers import STEP_S, invent_metrics
-from ripieno import behaviors
-from ripieno.ballots import Ballot
-from ripieno.orchestrator.core.event_and_action_types import LEASE, TERMS, Work
-from ripieno.orchestrator.strategies.batch_assignment import Blocks
-from ripieno.orchestrator.strategies.training import Collective, SyncTrainingSettings
-from ripieno.orchestrator.strategies.training.lease_messages import Terms, encode_message
-from ripieno.orchestrator.strategies.training.training_state import State
-from ripieno.orchestrator.workers.lease_execution import LeaseLoop, Operations
+from ripieno._shared import behaviors
+from ripieno._shared.ballots import Ballot
+from ripieno.orchestrator.engine.core.event_and_action_types import LEASE, TERMS, Work
+from ripieno.orchestrator.runtime.strategy.batch_assignment import Blocks
+from ripieno.orchestrator.train.strategy import Collective, SyncTrainingSettings
+from ripieno.orchestrator.train.strategy.lease_messages import Terms, encode_message
+from ripieno.orchestrator.train.strategy.training_state import State
+from ripieno.orchestrator.train.worker.lease_execution import LeaseLoop, Operations
 from ripieno.trainers.gradient_exchange.quorum_all_reduce import QuorumAllReduce
 
 STEPS = 256

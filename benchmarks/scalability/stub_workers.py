@@ -12,19 +12,19 @@ from typing import Any
 import grpc
 import msgspec
 
-from ripieno.ballots import Gradient
+from ripieno._shared.ballots import Gradient
 from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.cluster.worker_connections.grpc_settings import PROTOCOL, SERVER_NAME, read_host_token
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     FASTEST,
     GRADIENTS_DONE,
     LEASE,
     STEPS,
     TERMS,
 )
-from ripieno.orchestrator.simulation.virtual_votes import VirtualVotes
-from ripieno.orchestrator.strategies.training.lease_messages import decode_terms, encode_message
-from ripieno.orchestrator.strategies.training.lease_steps import GroupHistory, LeaseSteps
+from ripieno.orchestrator.runs.simulation.virtual_votes import VirtualVotes
+from ripieno.orchestrator.train.strategy.lease_messages import decode_terms, encode_message
+from ripieno.orchestrator.train.strategy.lease_steps import GroupHistory, LeaseSteps
 from ripieno.protos import ripieno_pb2 as pb
 from ripieno.protos.ripieno_pb2_grpc import SessionsStub
 

@@ -15,9 +15,9 @@ from torch import Tensor, nn
 
 from benchmarks.harness import Report
 from benchmarks.start_up.running_cluster import start_cluster
-from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.client.response_types import SubmittedRun
-from ripieno.orchestrator.client.run_status import Status
+from ripieno.orchestrator.runs.client.controller_client import Client
+from ripieno.orchestrator.runs.client.response_types import SubmittedRun
+from ripieno.orchestrator.runs.client.run_status import Status
 from ripieno.trainers import Weighted
 from tests.support.digits_task import Digits
 

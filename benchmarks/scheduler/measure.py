@@ -17,9 +17,17 @@ from msgspec import structs
 from benchmarks.harness import Report
 from benchmarks.scheduler import idle_gpus, node_faults, philly_trace, team_month
 from benchmarks.scheduler.simulated_cluster import FOLDERS, WORKLOADS, Simulator
-from ripieno.orchestrator.scheduling import Backfill, Fifo, Goodput, Las, Policy, decide
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Node, Run, Shape, Strategy, make_gpu_nodes
-from ripieno.orchestrator.scheduling.loss_budget import LOSES_NOTHING
+from ripieno.orchestrator.controller.scheduling import Backfill, Fifo, Goodput, Las, Policy, decide
+from ripieno.orchestrator.controller.scheduling.cluster_model import (
+    UNITS,
+    Cluster,
+    Node,
+    Run,
+    Shape,
+    Strategy,
+    make_gpu_nodes,
+)
+from ripieno.orchestrator.controller.scheduling.loss_budget import LOSES_NOTHING
 
 DRAWN = 10
 POLICIES: Mapping[str, tuple[Policy, float, Strategy]] = {

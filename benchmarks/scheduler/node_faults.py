@@ -18,11 +18,11 @@ from typing import NamedTuple
 from msgspec import structs
 
 from benchmarks.harness import Report
+from ripieno.orchestrator.controller.scheduling import Goodput
+from ripieno.orchestrator.controller.scheduling.cluster_model import UNITS, Cluster, Shape, make_gpu_nodes
+from ripieno.orchestrator.controller.scheduling.node_health import DAY_S, HOUR_S, Health, update_cordons
 from ripieno.orchestrator.controller.simulator.simulated_cluster import SimulatedCluster
 from ripieno.orchestrator.controller.simulator.simulated_run import Workload
-from ripieno.orchestrator.scheduling import Goodput
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Shape, make_gpu_nodes
-from ripieno.orchestrator.scheduling.node_health import DAY_S, HOUR_S, Health, update_cordons
 
 NODES = 400
 GPUS = 8

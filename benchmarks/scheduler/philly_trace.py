@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.harness import Report
+from ripieno.orchestrator.controller.scheduling import POLICIES
 from ripieno.orchestrator.controller.simulator.job_trace_csv import read_trace
 from ripieno.orchestrator.controller.simulator.simulated_cluster import CYCLE_S
 from ripieno.orchestrator.controller.simulator.trace_simulation import (
@@ -17,7 +18,6 @@ from ripieno.orchestrator.controller.simulator.trace_simulation import (
     TraceResult,
     simulate_trace,
 )
-from ripieno.orchestrator.scheduling import POLICIES
 
 NODES, GPUS = 1250, 8
 FAILURE_H = 7.9

@@ -10,8 +10,8 @@ from random import Random
 
 from benchmarks.scheduler.simulated_job import GPUS_PER_NODE, SimulatedJob
 from benchmarks.scheduler.workload_performance import Application, read_rows
-from ripieno.orchestrator.scheduling import Policy, decide
-from ripieno.orchestrator.scheduling.cluster_model import (
+from ripieno.orchestrator.controller.scheduling import Policy, decide
+from ripieno.orchestrator.controller.scheduling.cluster_model import (
     OVERDUE_S,
     UNITS,
     Cluster,

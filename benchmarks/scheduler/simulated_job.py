@@ -11,9 +11,9 @@ import numpy as np
 
 from benchmarks.scheduler.throughput_model import Estimate, fit_estimate
 from benchmarks.scheduler.workload_performance import Application, Batches, Noise
-from ripieno.orchestrator.scheduling import LONG_GPU_S
-from ripieno.orchestrator.scheduling.cluster_model import Run, Shape, Slots
-from ripieno.orchestrator.scheduling.loss_budget import LOSES_NOTHING, StopCost
+from ripieno.orchestrator.controller.scheduling import LONG_GPU_S
+from ripieno.orchestrator.controller.scheduling.cluster_model import Run, Shape, Slots
+from ripieno.orchestrator.controller.scheduling.loss_budget import LOSES_NOTHING, StopCost
 
 SIZES = (1, 2, 4, 8, 16, 32, 64)
 GROWTH = 4  # a job offers at most this multiple of the most GPUs that it has run on

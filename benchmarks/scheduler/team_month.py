@@ -11,10 +11,10 @@ from random import Random
 from statistics import mean
 
 from benchmarks.harness import Report
+from ripieno.orchestrator.controller.scheduling import Goodput, Gpus, Policy, State
+from ripieno.orchestrator.controller.scheduling.cluster_model import OVERDUE_S, UNITS, Cluster, Shape, make_gpu_nodes
 from ripieno.orchestrator.controller.simulator.simulated_cluster import SimulatedCluster
 from ripieno.orchestrator.controller.simulator.simulated_run import Kind, SimulatedRun, Workload
-from ripieno.orchestrator.scheduling import Goodput, Gpus, Policy, State
-from ripieno.orchestrator.scheduling.cluster_model import OVERDUE_S, UNITS, Cluster, Shape, make_gpu_nodes
 
 HOUR_S = 3600.0
 DAY_S = 24 * HOUR_S

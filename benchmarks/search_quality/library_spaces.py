@@ -11,7 +11,7 @@ from torch.utils.data import TensorDataset
 
 from benchmarks.backup_workers.fashion_mnist_cnn import FOLDER
 from benchmarks.search_quality.spaces import CLASSES, SAMPLES, FlopsLimit, Problem
-from ripieno.orchestrator.searching.search_space import Config
+from ripieno.orchestrator.engine.spaces.search_space import Config
 from ripieno.trainers import Split, Task
 from ripieno.trainers.data import fashion_mnist, mnist1d
 

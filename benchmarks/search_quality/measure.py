@@ -27,8 +27,8 @@ from benchmarks.search_quality.library_spaces import LIBRARY_PROBLEMS
 from benchmarks.search_quality.nas_bench_macro import QUERIES, search_randomly, search_with_policy
 from benchmarks.search_quality.search import ASHAS, DEFAULTS, SHORT_RUNS, SUPERNET, Row, count_flops, search, train
 from benchmarks.search_quality.spaces import PROBLEMS
-from ripieno.orchestrator.journal.code_version import hash_sources
-from ripieno.orchestrator.searching.space_parsing import read_space
+from ripieno.orchestrator.engine.journal.code_version import hash_sources
+from ripieno.orchestrator.engine.spaces.space_parsing import read_space
 
 SEEDS, POOL = range(10, 20), range(40, 80)  # lower ones were used up by an earlier version of the supernet
 BUDGET, JUDGE_SEED = 2, 10_000
@@ -42,7 +42,10 @@ LIBRARY_EPOCHS = {"once": 4.0, "whole budget": BUDGET * 4.0}
 UNIFORM = {"uniformly scaled": "once", "uniformly scaled, trained twice as long": "whole budget"}
 LIBRARY_PARTS = {LIBRARY: {SUPERNET: "once", ASHAS[-1]: "once", **UNIFORM}, "defaults": {DEFAULTS: "once"}}
 MEASURED = (
-    *("orchestrator/searching/**/*.py", "orchestrator/verbs/search/strategy/**/*.py", "trainers/**/*.py"),
+    "orchestrator/engine/spaces/*.py",
+    "orchestrator/search/methods/**/*.py",
+    "orchestrator/search/**/strategy/*.py",
+    "trainers/**/*.py",
     "benchmarks/search_quality/*.py",
 )
 

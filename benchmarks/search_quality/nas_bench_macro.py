@@ -13,11 +13,11 @@ from collections.abc import Mapping
 from random import Random
 from typing import Any
 
-from ripieno.orchestrator.searching.autohas_policy import PolicySettings, Sample
-from ripieno.orchestrator.searching.model_cost_limits import ModelCosts
-from ripieno.orchestrator.searching.space_discretization import Category
+from ripieno.orchestrator.engine.spaces.space_discretization import Category
+from ripieno.orchestrator.search.autohas.strategy.model_cost_limits import ModelCosts
+from ripieno.orchestrator.search.autohas.strategy.supernet_search import compute_policy_rate, make_architecture_policy
+from ripieno.orchestrator.search.methods.autohas_policy import PolicySettings, Sample
 from ripieno.orchestrator.spec.autohas_options import Cost
-from ripieno.orchestrator.verbs.search.strategy.supernet_search import compute_policy_rate, make_architecture_policy
 
 LIMIT, LAYERS, CANDIDATES = 50e6, 8, 4
 QUERIES = (100, 400)

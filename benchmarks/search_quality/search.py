@@ -8,15 +8,15 @@ from typing import Any, TypeAlias
 import torch
 
 from benchmarks.search_quality.spaces import BATCH, OPTIMIZER, SAMPLES, Problem
-from ripieno.orchestrator.core.event_and_action_types import Ref, Work
-from ripieno.orchestrator.searching.search_space import Config
+from ripieno.orchestrator.engine.core.event_and_action_types import Ref, Work
+from ripieno.orchestrator.engine.spaces.search_space import Config
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.runtime.workers.work_item_execution import make_executor
+from ripieno.orchestrator.search.preflight_checks import get_trial_defaults
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.search.preflight_checks import get_trial_defaults
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
-from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
-from ripieno.orchestrator.workers.work_item_execution import make_executor
 from ripieno.trainers import Context, Split, load_task, run_kind
 from ripieno.trainers.training.flops_and_latency import measure_costs
 

@@ -15,7 +15,7 @@ import psutil
 
 from benchmarks.harness import Report
 from benchmarks.search_reading.killed_search import NAME, REPORT_S, REPORTS, write_killed_search
-from ripieno.orchestrator.verbs.search.strategy.objective_function_search import PROGRESS_S
+from ripieno.orchestrator.search.strategy.objective_function_search import PROGRESS_S
 
 RIPIENO = (sys.executable, "-m", "ripieno")
 REPEATS = 3

@@ -10,14 +10,14 @@ from typing import NamedTuple
 
 from ripieno.cluster.launchers import LocalProcesses, Member, Watcher
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.engine_interfaces import Pool
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.engine.core.engine_interfaces import Pool
+from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runtime.workers.python_hash_seed import get_hash_seed
+from ripieno.orchestrator.runtime.workers.ray_prestart import select_fork_server
+from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
-from ripieno.orchestrator.workers.ray_prestart import select_fork_server
-from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 
 ENTRY = "benchmarks.search_throughput.task:serve"
 

@@ -16,10 +16,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from benchmarks.harness import Report, describe_range
-from ripieno.code_importer import SourceFiles
-from ripieno.orchestrator.storage.code_copies import list_versions
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.user_code.kept_code import freeze_code, keep_new_code
+from ripieno._shared.code_importer import SourceFiles
+from ripieno.orchestrator.engine.storage.code_copies import list_versions
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.runtime.user_code.kept_code import freeze_code, keep_new_code
 
 PACKAGES = 100
 MODULES = 20

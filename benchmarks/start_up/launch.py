@@ -18,8 +18,8 @@ import yaml
 from benchmarks.goodput.ray_train_environment import ensure_ray_train_python
 from benchmarks.start_up import model_and_data
 from benchmarks.start_up.running_cluster import Cluster
-from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.client.errors import Refused
+from ripieno.orchestrator.runs.client.controller_client import Client
+from ripieno.orchestrator.runs.client.errors import Refused
 
 ROOT = Path(__file__).parents[2]
 LOG = "log.txt"

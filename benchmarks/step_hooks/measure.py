@@ -22,8 +22,8 @@ from benchmarks.harness import Report
 from benchmarks.step_overhead.ours import Ours
 from benchmarks.step_overhead.task import BATCH_SIZE, OPTIMIZER, WARM_UP, WIDTHS, Layers
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
-from ripieno.orchestrator.workers.ray_prestart import WORKER_MODULES, build_base_environment
+from ripieno.orchestrator.runtime.workers.python_hash_seed import get_hash_seed
+from ripieno.orchestrator.runtime.workers.ray_prestart import WORKER_MODULES, build_base_environment
 from ripieno.trainers import Context, Step, Task, claim_generators, keep_freed_memory, run_kind
 from ripieno.trainers.model_execution_options import ComputeOptions, HookOptions, SparseOptions
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS

@@ -40,8 +40,8 @@ from benchmarks.step_overhead.scripts import measure_scripts
 from benchmarks.step_overhead.task import BATCH_SIZE, WARM_UP, WIDTHS
 from benchmarks.step_overhead.whole_steps import count_steps, time_steps
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
-from ripieno.orchestrator.workers.ray_prestart import WORKER_MODULES, build_base_environment
+from ripieno.orchestrator.runtime.workers.python_hash_seed import get_hash_seed
+from ripieno.orchestrator.runtime.workers.ray_prestart import WORKER_MODULES, build_base_environment
 
 PROCESSES = (2, 4)
 STEPS = {"0.1M": 200, "1M": 80, "10M": 16}  # steps per window

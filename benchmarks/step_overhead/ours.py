@@ -14,14 +14,14 @@ from benchmarks.step_overhead.task import BATCH_SIZE, OPTIMIZER, SAMPLES, SEED, 
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.launchers import LocalProcesses
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.engine_interfaces import Pool
-from ripieno.orchestrator.core.event_and_action_types import TERMS, Actions, Assignment, EventBatch, Joined
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.engine.core.engine_interfaces import Pool
+from ripieno.orchestrator.engine.core.event_and_action_types import TERMS, Actions, Assignment, EventBatch, Joined
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.strategies.training.lease_messages import decode_terms, encode_message
-from ripieno.orchestrator.summary.run_outcome_types import Outcome
-from ripieno.orchestrator.workers.worker_launch import open_remote_pool
+from ripieno.orchestrator.train.strategy.lease_messages import decode_terms, encode_message
 
 
 class Windows:

@@ -19,10 +19,10 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 from ripieno.distributed import balance
-from ripieno.orchestrator.own_loop.balancing import rank_exchange
-from ripieno.orchestrator.own_loop.balancing.loop_options import Options
-from ripieno.orchestrator.own_loop.balancing.message_tree import MessageTree
-from ripieno.orchestrator.own_loop.balancing.step_division import Batch, describe_batch
+from ripieno.orchestrator.scripts.balancing import rank_exchange
+from ripieno.orchestrator.scripts.balancing.loop_options import Options
+from ripieno.orchestrator.scripts.balancing.message_tree import MessageTree
+from ripieno.orchestrator.scripts.balancing.step_division import Batch, describe_batch
 
 ACCUMULATE = 8
 BATCH_SIZE = 16

@@ -17,14 +17,14 @@ from benchmarks.harness import Report, describe_range
 from benchmarks.stragglers import crowded_ranks, crowded_task, sleeping_task
 from benchmarks.stragglers.cases import RANKS
 from benchmarks.stragglers.emulated_ranks import measure_rank
+from ripieno._shared.pass_planning.step_planning import deal_batches, plan_step
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.orchestrator.own_loop.balancing.loop_options import Options
-from ripieno.orchestrator.own_loop.balancing.rank_layout import Layout
-from ripieno.orchestrator.own_loop.balancing.step_division import describe_batch, divide_step
-from ripieno.orchestrator.strategies.balancing.speed_estimation import WINDOW, SpeedEstimate
-from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
-from ripieno.orchestrator.workers.ray_prestart import WORKER_MODULES, build_base_environment
-from ripieno.pass_planning.step_planning import deal_batches, plan_step
+from ripieno.orchestrator.runtime.workers.python_hash_seed import get_hash_seed
+from ripieno.orchestrator.runtime.workers.ray_prestart import WORKER_MODULES, build_base_environment
+from ripieno.orchestrator.scripts.balancing.loop_options import Options
+from ripieno.orchestrator.scripts.balancing.rank_layout import Layout
+from ripieno.orchestrator.scripts.balancing.step_division import describe_batch, divide_step
+from ripieno.orchestrator.train.balancing.speed_estimation import WINDOW, SpeedEstimate
 
 ROOT = Path(__file__).parents[2]
 PARTS = ("delays", "tasks", "stall", "compute", "backup", "trl", "planning")

@@ -18,9 +18,9 @@ import psycopg
 
 from benchmarks.harness import Report
 from ripieno.cluster.launchers import LocalProcesses
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 from tests.support.mlflow_server import MlflowServer
 from tests.support.postgresql import Server
 from tests.support.tracked_runs import until

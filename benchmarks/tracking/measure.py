@@ -27,13 +27,13 @@ from benchmarks.step_overhead.task import SAMPLES, Layers
 from benchmarks.tracking.curve_lag import measure_lag
 from ripieno.cluster.launchers import LocalProcesses
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.engine_interfaces import Pool
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.engine.core.engine_interfaces import Pool
+from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking import Destination, FinalRecord, Tracker
-from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 from ripieno.trainers import Weighted
 from tests.support.mlflow_server import MlflowServer
 from tests.support.tracked_runs import until

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from ripieno._shared.machine_size import measure_machine
 from ripieno.cluster.gpu_count_and_ip import count_local_gpus, explain_ignored_variable
 from ripieno.cluster.launchers.errors import CannotFit, GpuSelectionIgnored
 from ripieno.cluster.launchers.launcher_interface import GB, ResourceRequest
 from ripieno.cluster.launchers.node_labels import format_labels, matches_labels
 from ripieno.cluster.launchers.ray_queries import read_cluster
-from ripieno.machine_size import measure_machine
 
 UNITS = 10_000
 """Ray's fixed-point units per CPU or GPU. They avoid rounding errors such as 0.6 - 0.5 < 0.1."""

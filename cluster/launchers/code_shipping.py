@@ -12,9 +12,9 @@ from typing import Any
 
 import ray
 
+from ripieno._shared.code_importer import COPY_SUFFIX, is_copy
 from ripieno.cluster.scratch_folders import make_scratch_folder
 from ripieno.cluster.zip_archives import extract_files
-from ripieno.code_importer import COPY_SUFFIX, is_copy
 
 
 class CodeUnavailable(Exception):

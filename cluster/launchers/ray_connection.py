@@ -16,12 +16,12 @@ from typing import Any
 
 import ray
 
+from ripieno._shared.machine_size import measure_machine
 from ripieno.cluster.launchers.errors import ImageUnusable, NoCluster, StartFailed, TokenRefused, VersionUnsupported
 from ripieno.cluster.launchers.ray_queries import keep_sigterm_handler, reload_ray_settings, require_head
 from ripieno.cluster.runtime_environment import PRIVATE_RAY_ENV, RunEnvironment
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.shared_memory_cleanup import reap
-from ripieno.machine_size import measure_machine
 
 LOCAL_OPTIONS: Mapping[str, Any] = {
     "object_store_memory": 100 << 20,  # tensors never go through the object store

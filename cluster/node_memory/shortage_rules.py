@@ -8,7 +8,7 @@ from contextlib import suppress
 from math import isfinite
 from typing import NamedTuple
 
-from ripieno.machine_size import MemoryLimit
+from ripieno._shared.machine_size import MemoryLimit
 
 MEASURED_SHARE = 0.08
 """Processes are measured only while the headroom is below this share of the memory."""

@@ -18,12 +18,12 @@ from math import inf
 from threading import Lock, Thread
 from zlib import crc32
 
+from ripieno._shared.machine_size import MemoryLimit, measure_machine
 from ripieno.cluster.node_memory import member_processes as processes
 from ripieno.cluster.node_memory import shortage_rules as rules
 from ripieno.cluster.node_memory.kill_reasons import MemoryKill
 from ripieno.cluster.node_memory.notice_board import OwnNotices, post_notice, read_notices
 from ripieno.cluster.node_memory.shortage_rules import Threshold, Totals, Usage
-from ripieno.machine_size import MemoryLimit, measure_machine
 
 MIN_POLL_S = 0.05
 MAX_POLL_S = 1.0

@@ -14,8 +14,8 @@ from ripieno.cluster.gpu_visibility import hide_gpus_from_engine
 from ripieno.orchestrator.cli.app import app
 from ripieno.orchestrator.cli.interrupt_handling import end_command
 from ripieno.orchestrator.cli.os_error_handling import wrap_standard_streams
-from ripieno.orchestrator.environment.secrets import load_secrets_file
-from ripieno.orchestrator.workers.python_hash_seed import init_command
+from ripieno.orchestrator.runtime.environment.secrets import load_secrets_file
+from ripieno.orchestrator.runtime.workers.python_hash_seed import init_command
 
 __all__ = ["app", "main"]
 

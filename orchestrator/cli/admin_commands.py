@@ -15,7 +15,7 @@ from ripieno.orchestrator.cli.json_output import encode_json
 from ripieno.orchestrator.cli.shared_options import RUNS, Json, State
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.client.controller_client import Client
+    from ripieno.orchestrator.runs.client.controller_client import Client
 
 
 def usage(
@@ -72,8 +72,8 @@ def delete(
 
     MLflow's records and backups in `storage` are kept.
     """
-    from ripieno.orchestrator.client.credentials_file import FOLDER, TEMPORARY_LOCK, find_access_file, is_remote
-    from ripieno.orchestrator.storage.run_lookup import list_run_folders
+    from ripieno.orchestrator.engine.storage.run_lookup import list_run_folders
+    from ripieno.orchestrator.runs.client.credentials_file import FOLDER, TEMPORARY_LOCK, find_access_file, is_remote
 
     names = [*dict.fromkeys(runs)]
     if is_remote(state) and not (state / FOLDER).exists():  # `show` would have shown the local run
@@ -90,7 +90,7 @@ def delete(
 
         kept = delete_without_controller(state, names, check_registry=not without_mlflow)
     else:
-        from ripieno.orchestrator.run_deletion import delete_local_runs
+        from ripieno.orchestrator.runs.run_deletion import delete_local_runs
 
         kept = delete_local_runs(state, names, check_registry=not without_mlflow)
     for name in names:
@@ -114,7 +114,7 @@ def policy(
     """Print or replace the team's quotas, limits, retention and webhooks, without a restart."""
     import yaml
 
-    from ripieno.orchestrator.client.errors import Refused
+    from ripieno.orchestrator.runs.client.errors import Refused
     from ripieno.trainers.yaml_reader import UnreadableYaml, parse_yaml, read_text
 
     if file is None:
@@ -157,7 +157,7 @@ def audit(
 
 
 def connect(state: Path) -> Client:
-    from ripieno.orchestrator.client.controller_client import Client
+    from ripieno.orchestrator.runs.client.controller_client import Client
 
     return Client(state)
 

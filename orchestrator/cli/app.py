@@ -59,19 +59,19 @@ from ripieno.orchestrator.cli.stacks_command import stacks
 from ripieno.orchestrator.cli.steer_command import steer
 from ripieno.orchestrator.cli.submit_command import submit
 from ripieno.orchestrator.errors import BadInput, JournalHeld, NoPlace, RipienoError
-from ripieno.orchestrator.location.entry_points import PREDICT, RUN_COMMAND, RUN_SPEC, STORED_RUN, Call
+from ripieno.orchestrator.runs.location.entry_points import PREDICT, RUN_COMMAND, RUN_SPEC, STORED_RUN, Call
+from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 from ripieno.orchestrator.supported_platforms import CLIENT_ADVICE, CLUSTER_PACKAGES, is_linux, require_linux
-from ripieno.orchestrator.user_code.import_path import add_import_paths
 
 if TYPE_CHECKING:
     from ripieno.cluster.forkserver import ForkServer
     from ripieno.orchestrator.cli.foreground_run import OutputMode
-    from ripieno.orchestrator.location.choices import Location
-    from ripieno.orchestrator.preflight.validate_spec import SpecInput
-    from ripieno.orchestrator.replay.stored_run_reader import RecordedRun
+    from ripieno.orchestrator.runs.location.choices import Location
+    from ripieno.orchestrator.runs.preflight.validate_spec import SpecInput
+    from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun
+    from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+    from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
     from ripieno.orchestrator.spec import Spec
-    from ripieno.orchestrator.summary.run_outcome_types import Outcome
-    from ripieno.orchestrator.workers.ray_prestart import Prestart
 
     NamedRunner: TypeAlias = Callable[[Spec, str | None], Outcome]
 
@@ -119,8 +119,8 @@ class Commands(PlainSwitchGroup):
 
 def _save_refusal(file: str | None, error: RipienoError) -> None:
     """Tell the controller about an error that starting the engine again would only repeat."""
+    from ripieno.orchestrator.engine.storage.uris import redact_credentials
     from ripieno.orchestrator.spec import SpecInvalid
-    from ripieno.orchestrator.storage.uris import redact_credentials
 
     if file and isinstance(error, BadInput) and not isinstance(error, JournalHeld | NoPlace):
         first, *messages = (
@@ -159,7 +159,7 @@ def _ripieno(
     refusal_file: Annotated[str | None, typer.Option(hidden=True)] = None,  # for the controller
 ) -> None:
     if refusal_file:
-        from ripieno.orchestrator.workers.start_report import locate_start_report, start_reporter
+        from ripieno.orchestrator.runtime.workers.start_report import locate_start_report, start_reporter
 
         report = locate_start_report(Path(refusal_file).absolute())
         start_reporter.file = report if report.exists() else None  # an earlier release's controller reads none
@@ -199,12 +199,12 @@ def run(
     from ripieno.orchestrator.cli.log_config import log_to_stderr
     from ripieno.orchestrator.cli.resume_from_storage import restore_for_resume
     from ripieno.orchestrator.cli.spec_from_task_file import build_default_spec, format_spec
-    from ripieno.orchestrator.preflight import check as check_spec
-    from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
-    from ripieno.orchestrator.preflight.locate_spec import locate_spec
-    from ripieno.orchestrator.storage.run_lookup import remember_state_folder
-    from ripieno.orchestrator.user_code.kept_code import freeze_code
-    from ripieno.orchestrator.workers.ray_prestart import Prestart
+    from ripieno.orchestrator.engine.storage.run_lookup import remember_state_folder
+    from ripieno.orchestrator.runs.preflight import check as check_spec
+    from ripieno.orchestrator.runs.preflight.check_cluster_capacity import make_capacity_check
+    from ripieno.orchestrator.runs.preflight.locate_spec import locate_spec
+    from ripieno.orchestrator.runtime.user_code.kept_code import freeze_code
+    from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
 
     derived, show = build_default_spec(spec) if spec else None, _select_output_mode(json, quiet)
     beside = [spec.absolute().parent] if spec and not spec.is_dir() else []  # a project's siblings are not its code
@@ -257,8 +257,8 @@ def _make_flag_overrides(serve: str | None, state: Path | None) -> list[str]:
 
 def _debug(source: SpecInput, location: Location, name: str | None, show: OutputMode, *, resume: bool) -> Outcome:
     from ripieno.orchestrator.cli.foreground_run import run_in_foreground
-    from ripieno.orchestrator.running.debug_run import check_for_debugging, debug_run
-    from ripieno.orchestrator.storage.run_lookup import remember_state_folder
+    from ripieno.orchestrator.engine.storage.run_lookup import remember_state_folder
+    from ripieno.orchestrator.runs.lifecycle.debug_run import check_for_debugging, debug_run
 
     spec = check_for_debugging(source)
     remember_state_folder(Path(spec.state))
@@ -287,7 +287,7 @@ def _prestart(prestart: Prestart, name: str | None, spec: Spec) -> ForkServer | 
 
 def _prestart_for_check(prestart: Prestart, spec: Spec) -> ForkServer | None:
     """Prestart Ray and the fork server if the dry run needs a worker."""
-    from ripieno.orchestrator.workers.temporary_worker import needs_worker
+    from ripieno.orchestrator.runtime.workers.temporary_worker import needs_worker
 
     prestart.only_checks = True
     return prestart.begin(spec) if spec.task and needs_worker(spec, prestart.address) else None
@@ -301,16 +301,16 @@ def _start_or_resume(
     spec: Spec, location: Location, prestart: Prestart, name: str | None, show: OutputMode, *, resume: bool
 ) -> Outcome:
     """Start the run or chain, or resume it if `resume` is set and it exists."""
-    from ripieno.orchestrator.running.existing_run_detection import find_existing_run
+    from ripieno.orchestrator.runs.lifecycle.existing_run_detection import find_existing_run
 
     if resume and name is not None and (folder := find_existing_run(spec, name, location.open_keys)) is not None:
-        from ripieno.orchestrator.replay.stored_run_reader import read_run
+        from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 
         before = read_run(folder)
         updated = before.spec.model_copy(update={"resources": spec.resources, "environment": spec.environment})
         return _resume_run(before._replace(spec=updated), prestart, show)
     from ripieno.orchestrator.cli.foreground_run import run_in_foreground
-    from ripieno.orchestrator.running.start_and_resume import launch_run
+    from ripieno.orchestrator.runs.lifecycle.start_and_resume import launch_run
 
     location.warn()
     return _finish_output(
@@ -341,12 +341,12 @@ def predict(
     """Predict a split or new files with a run's model, and write one row per sample."""
     from ripieno.orchestrator.cli import predict_command
     from ripieno.orchestrator.cli.log_config import log_to_stderr
-    from ripieno.orchestrator.preflight import check
-    from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
-    from ripieno.orchestrator.preflight.locate_spec import locate_spec
-    from ripieno.orchestrator.user_code.kept_code import freeze_code
-    from ripieno.orchestrator.user_code.working_directory import use_original_directory
-    from ripieno.orchestrator.workers.ray_prestart import Prestart
+    from ripieno.orchestrator.runs.preflight import check
+    from ripieno.orchestrator.runs.preflight.check_cluster_capacity import make_capacity_check
+    from ripieno.orchestrator.runs.preflight.locate_spec import locate_spec
+    from ripieno.orchestrator.runtime.user_code.kept_code import freeze_code
+    from ripieno.orchestrator.runtime.user_code.working_directory import use_original_directory
+    from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
 
     log_to_stderr("warning")
     trained, to = predict_command.read_trained_run(run, state), to and predict_command.require_new_file(to)
@@ -392,11 +392,11 @@ def resume(
     if queue_commands.resume_via_controller(run, state, resources or ()):
         return
     require_linux("resuming a run without a controller")
-    from ripieno.orchestrator.location.decision import choose_location
-    from ripieno.orchestrator.preflight.resume_overrides import override_resources
-    from ripieno.orchestrator.replay.stored_run_reader import read_run
-    from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
-    from ripieno.orchestrator.workers.ray_prestart import Prestart
+    from ripieno.orchestrator.engine.storage.run_lookup import find_run_anywhere
+    from ripieno.orchestrator.runs.location.decision import choose_location
+    from ripieno.orchestrator.runs.preflight.resume_overrides import override_resources
+    from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+    from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
 
     before = read_run(find_run_anywhere(run, state))
     updated = override_resources(before.spec, resources or ())
@@ -420,7 +420,7 @@ def restore(
     state: State = RUNS,
 ) -> None:
     """Restore a run from its backup in storage, so that it can be resumed."""
-    from ripieno.orchestrator.replay.restore_backup import fetch_run
+    from ripieno.orchestrator.runs.replay.restore_backup import fetch_run
 
     for sentence in fetch_run(storage, run, state):
         print(sentence)
@@ -557,9 +557,9 @@ def sync(
             f"--to and --registry need the full name of a run on this machine, which {run} is not. For a submitted "
             "run, use them on the controller's machine."
         )
-    from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
-    from ripieno.orchestrator.replay.stored_run_reader import list_stage_folders
-    from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
+    from ripieno.orchestrator.engine.storage.run_lookup import find_run_anywhere
+    from ripieno.orchestrator.runs.replay.mlflow_sync import sync_tracking
+    from ripieno.orchestrator.runs.replay.stored_run_reader import list_stage_folders
 
     folder = find_run_anywhere(run, state).resolve()
     complete = True
@@ -579,7 +579,7 @@ def _resume_run(run: RecordedRun, prestart: Prestart, show: OutputMode) -> Outco
     add_import_paths(Path.cwd())  # fallback for importing the task if the run's original folders are gone
     from ripieno.orchestrator.cli.foreground_run import run_in_foreground
     from ripieno.orchestrator.cli.log_config import log_to_stderr
-    from ripieno.orchestrator.running.start_and_resume import resume_run
+    from ripieno.orchestrator.runs.lifecycle.start_and_resume import resume_run
 
     log_to_stderr("warning")  # keep early log lines out of --json output
     return _finish_output(run.spec, resume_run(run, prestart, watch=partial(run_in_foreground, show=show)), show)
@@ -596,7 +596,7 @@ def _finish_output(spec: Spec, outcome: Outcome, show: OutputMode) -> Outcome:
 
 def _print_plan(spec: Spec, location: Location, prestart: Prestart, json: bool) -> None:
     from ripieno.orchestrator.cli.run_output_formatting import render_plan
-    from ripieno.orchestrator.running.run_plan_preview import plan_run
+    from ripieno.orchestrator.runs.lifecycle.run_plan_preview import plan_run
 
     location.warn()
     found = plan_run(spec, prestart.address, prestart)

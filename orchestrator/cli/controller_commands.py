@@ -165,7 +165,7 @@ def controller(
         )
     database = take_database_password(database)  # before any process is started
     max_capacity = _parse_grows_to(grows_to or (), local)
-    from ripieno.orchestrator.location.decision import find_command_cluster
+    from ripieno.orchestrator.runs.location.decision import find_command_cluster
 
     cluster = None if local else find_command_cluster()
     if local:

@@ -12,8 +12,8 @@ from typing import Any
 
 from ripieno.orchestrator.cli.doctor_command import Finding
 from ripieno.orchestrator.cli.doctor_test_runs import run_ripieno
-from ripieno.orchestrator.journal.code_version import VERSION
-from ripieno.orchestrator.location.decision import find_command_cluster
+from ripieno.orchestrator.engine.journal.code_version import VERSION
+from ripieno.orchestrator.runs.location.decision import find_command_cluster
 
 WORKLOAD = "ripieno.orchestrator.cli.doctor_workload"
 SCRIPTS = "ripieno.orchestrator.cli.doctor_scripts"

@@ -18,13 +18,13 @@ from typing import NamedTuple
 
 from packaging.requirements import Requirement
 
-from ripieno.machine_size import measure_machine
+from ripieno._shared.machine_size import measure_machine
+from ripieno._shared.plugins import KINDS, plugins
 from ripieno.orchestrator.cli.controller_commands import LOOPBACK
 from ripieno.orchestrator.cli.shared_options import RUNS
-from ripieno.orchestrator.client.credentials_file import Access, ControllerUnreachable, find_access_file
-from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.engine.storage.uris import redact_credentials
+from ripieno.orchestrator.runs.client.credentials_file import Access, ControllerUnreachable, find_access_file
 from ripieno.orchestrator.supported_platforms import CLIENT_ADVICE, is_linux
-from ripieno.plugins import KINDS, plugins
 
 GIB = 1 << 30
 TESTED_PYTHONS = ("3.11", "3.12", "3.13")
@@ -259,8 +259,8 @@ def _is_reachable(uri: str) -> bool:
 
 def _check_controller(file: Path) -> Finding:
     """Report who can submit to the controller. Submitted runs execute with the controller's permissions."""
-    from ripieno.orchestrator.client.controller_client import Client
-    from ripieno.orchestrator.client.errors import Refused
+    from ripieno.orchestrator.runs.client.controller_client import Client
+    from ripieno.orchestrator.runs.client.errors import Refused
 
     if not file.exists():
         return Finding("controller", "none")

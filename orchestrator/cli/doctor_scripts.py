@@ -18,10 +18,10 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from ripieno.orchestrator.cli.doctor_cluster_runs import BATCH_SIZE, LEARNING_RATE, SLOWDOWN, STEPS
 from ripieno.orchestrator.cli.doctor_workload import FATAL_STEP, FEATURES, TIMEOUT, Blocks, find_step_s, report
-from ripieno.orchestrator.own_loop.backup_workers import BackupWorkers
-from ripieno.orchestrator.own_loop.balancing.balanced_loader import balance
-from ripieno.orchestrator.own_loop.ranks.default_process_group import init_process_group
-from ripieno.orchestrator.workers.worker_process_setup import resolve_device
+from ripieno.orchestrator.runtime.workers.worker_process_setup import resolve_device
+from ripieno.orchestrator.scripts.backup_workers import BackupWorkers
+from ripieno.orchestrator.scripts.balancing.balanced_loader import balance
+from ripieno.orchestrator.scripts.ranks.default_process_group import init_process_group
 
 ACCUMULATE = 4
 STEPS_PER_EPOCH = 128

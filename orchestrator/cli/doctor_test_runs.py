@@ -18,7 +18,7 @@ TIMEOUT_S = 900.0
 GRACE_S, SHOWN_LINES = 10.0, 8
 
 TRAINING = {
-    "task": "ripieno.orchestrator.templates.digits:MyTask",
+    "task": "ripieno.orchestrator.cli.templates.digits:MyTask",
     "train": {"workers": 2, "batch_size": 128, "epochs": 1},
     "resources": {"per_worker": {"cpu": 0.25}},
 }

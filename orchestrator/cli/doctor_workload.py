@@ -24,7 +24,7 @@ from torch.utils.data import TensorDataset
 
 from ripieno.cluster.log_streaming import SOURCE_ENV
 from ripieno.orchestrator.cli.doctor_cluster_runs import BATCH_SIZE, LEARNING_RATE, MARK, SAMPLES, SLOWDOWN, STEPS
-from ripieno.orchestrator.workers.worker_process_setup import resolve_device
+from ripieno.orchestrator.runtime.workers.worker_process_setup import resolve_device
 from ripieno.trainers.devices import get_device_name
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.task_base_class import Task

@@ -11,11 +11,11 @@ from typing import Any
 
 import msgspec
 
+from ripieno._shared.run_logging import mute_logging
 from ripieno.cluster.forkserver.heap_padding import fill_free_blocks
 from ripieno.orchestrator.cli import build_command
-from ripieno.orchestrator.journal.code_version import get_code_version
-from ripieno.orchestrator.strategies.training.lease_messages import Report
-from ripieno.run_logging import mute_logging
+from ripieno.orchestrator.engine.journal.code_version import get_code_version
+from ripieno.orchestrator.train.strategy.lease_messages import Report
 from ripieno.trainers.model_execution_options import ComputeOptions
 
 LAZY_IMPORTS = (
@@ -25,7 +25,7 @@ LAZY_IMPORTS = (
     "ripieno.orchestrator.tracking.mlflow_writer_process",
     "ripieno.orchestrator.tracking.system_metrics",
     "ripieno.orchestrator.tracking.user_log_upload",
-    "ripieno.orchestrator.workers.temporary_worker",
+    "ripieno.orchestrator.runtime.workers.temporary_worker",
     "ripieno.cluster.certificates.public_key_pinning",
     "ripieno.cluster.launchers.ray_private_api",
     "boto3",

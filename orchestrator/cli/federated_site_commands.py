@@ -12,7 +12,7 @@ from ripieno.orchestrator.cli.interrupt_handling import end_command
 from ripieno.orchestrator.cli.json_output import print_text_or_json
 from ripieno.orchestrator.cli.shared_options import RUNS, Json, RunName, State, find_run_or_bundle
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.user_code.import_path import add_import_paths
+from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 
 site = typer.Typer(no_args_is_help=True, help="Run or inspect sites: real federated clients, each on its own machine.")
 MAX_DAYS = 36_500
@@ -78,8 +78,8 @@ def join(
 ) -> None:
     """Join a federated server and train on local data. The task is imported from the current folder."""
     from ripieno.orchestrator.cli.log_config import log_to_stderr
-    from ripieno.orchestrator.sites.site_config import SiteConfig
-    from ripieno.orchestrator.sites.site_process import join as take_part
+    from ripieno.orchestrator.federate.sites.site_config import SiteConfig
+    from ripieno.orchestrator.federate.sites.site_process import join as take_part
 
     cwd = Path.cwd()
     add_import_paths(cwd)
@@ -99,8 +99,8 @@ def join(
 def status(run: RunName = "last", state: State = RUNS, json: Json = False) -> None:
     """List a run's connected, lost and missing sites. Run this on the server."""
     from ripieno.orchestrator.cli.run_output_formatting import render_sites
-    from ripieno.orchestrator.replay.federated_site_status import read_site_statuses
-    from ripieno.orchestrator.replay.run_status import read_status
+    from ripieno.orchestrator.runs.replay.federated_site_status import read_site_statuses
+    from ripieno.orchestrator.runs.replay.run_status import read_status
 
     sites = read_site_statuses(read_status(find_run_or_bundle(run, state), verify_models=False))
     if not sites:

@@ -16,14 +16,14 @@ from ripieno.orchestrator.cli.log_config import log_to_stderr
 from ripieno.orchestrator.cli.os_error_handling import wrap_stream
 from ripieno.orchestrator.cli.run_output_formatting import render_outcome
 from ripieno.orchestrator.cli.terminal_output import print_blocks
-from ripieno.orchestrator.progress import open_json_view, open_plain_view, open_terminal_view, text_and_json_output
+from ripieno.orchestrator.runs.spec_summary import summarize_spec
+from ripieno.orchestrator.runs.terminal import open_json_view, open_plain_view, open_terminal_view, text_and_json_output
+from ripieno.orchestrator.runs.verb_registry import get_verb
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.run_outcome_types import Outcome
-from ripieno.orchestrator.verbs.registry import get_verb
-from ripieno.orchestrator.verbs.spec_summary import summarize_spec
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.running.start_and_resume import Runner
+    from ripieno.orchestrator.runs.lifecycle.start_and_resume import Runner
 
 OutputMode: TypeAlias = Literal["people", "json", "quiet"]
 """Output mode: human-readable, JSON lines, or only the run's name."""

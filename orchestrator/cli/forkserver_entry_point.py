@@ -8,7 +8,7 @@ import sys
 
 from ripieno.cluster.log_streaming import redact_own_output
 from ripieno.orchestrator.cli import main
-from ripieno.orchestrator.workers.python_hash_seed import init_command
+from ripieno.orchestrator.runtime.workers.python_hash_seed import init_command
 
 
 def command(words: str) -> None:

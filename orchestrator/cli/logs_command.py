@@ -33,7 +33,7 @@ def logs(
         _print_local_output(folder, follow=follow)
         return
     from ripieno.orchestrator.cli.watch_command import print_log, watch_runs
-    from ripieno.orchestrator.client.controller_client import Client
+    from ripieno.orchestrator.runs.client.controller_client import Client
 
     if follow:
         watch_runs(Client(state), [run], state, live=False)
@@ -42,9 +42,9 @@ def logs(
 
 def _find_engine_log(run: str, state: Path) -> Path | None:
     """Return the log of a run whose temporary controller has ended, unless the run has continued without one."""
-    from ripieno.orchestrator.client.credentials_file import FOLDER, get_local_access_file, is_remote
-    from ripieno.orchestrator.storage.run_folder import RunFolder
-    from ripieno.orchestrator.storage.run_lookup import NoSuchRun, find_run
+    from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+    from ripieno.orchestrator.engine.storage.run_lookup import NoSuchRun, find_run
+    from ripieno.orchestrator.runs.client.credentials_file import FOLDER, get_local_access_file, is_remote
 
     if is_remote(state) or get_local_access_file(state).exists():
         return None
@@ -60,8 +60,8 @@ def _find_engine_log(run: str, state: Path) -> Path | None:
 def _find_local_run(run: str, state: Path) -> Path | None:
     """Return the run's folder, or None if a controller is to be asked. Raises NoSuchRun if there is neither."""
     from ripieno.orchestrator.cli.queue_commands import find_submitted
-    from ripieno.orchestrator.client.credentials_file import find_access_file, get_local_access_file
-    from ripieno.orchestrator.storage.run_lookup import NoSuchRun, find_run_anywhere
+    from ripieno.orchestrator.engine.storage.run_lookup import NoSuchRun, find_run_anywhere
+    from ripieno.orchestrator.runs.client.credentials_file import find_access_file, get_local_access_file
 
     access = find_access_file(state)
     try:
@@ -75,10 +75,10 @@ def _find_local_run(run: str, state: Path) -> Path | None:
 
 def _print_local_output(folder: Path, *, follow: bool) -> None:
     """Print the output files of a run, or of each stage of a chain."""
-    from ripieno.orchestrator.replay.run_status import find_engine
-    from ripieno.orchestrator.replay.stored_run_reader import list_stage_folders
-    from ripieno.orchestrator.storage.run_folder import RunFolder
-    from ripieno.orchestrator.storage.stdout_log_files import OutputReader
+    from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+    from ripieno.orchestrator.engine.storage.stdout_log_files import OutputReader
+    from ripieno.orchestrator.runs.replay.run_status import find_engine
+    from ripieno.orchestrator.runs.replay.stored_run_reader import list_stage_folders
 
     readers: dict[Path, OutputReader] = {}
     is_empty = is_running = True

@@ -13,10 +13,10 @@ from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, T
 
 from ripieno.orchestrator.cli.interrupt_handling import INTERRUPTED, Interrupts
 from ripieno.orchestrator.cli.shared_options import Overrides, SpecFile
-from ripieno.orchestrator.user_code.import_path import add_import_paths
+from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.lr_range_test import RangeTestResult
+    from ripieno.orchestrator.runs.lr_range_test import RangeTestResult
 
 
 def range_test(
@@ -28,12 +28,12 @@ def range_test(
     """Suggest a learning rate, or a search range, by raising it until the loss diverges."""
     add_import_paths(Path.cwd(), spec.absolute().parent)
     from ripieno.orchestrator.cli.log_config import log_to_stderr
-    from ripieno.orchestrator.location.decision import find_command_cluster
-    from ripieno.orchestrator.lr_range_test import range_test, save_plot
-    from ripieno.orchestrator.preflight import check
-    from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
-    from ripieno.orchestrator.running.start_and_resume import launch_run
-    from ripieno.orchestrator.workers.ray_prestart import Prestart
+    from ripieno.orchestrator.runs.lifecycle.start_and_resume import launch_run
+    from ripieno.orchestrator.runs.location.decision import find_command_cluster
+    from ripieno.orchestrator.runs.lr_range_test import range_test, save_plot
+    from ripieno.orchestrator.runs.preflight import check
+    from ripieno.orchestrator.runs.preflight.check_cluster_capacity import make_capacity_check
+    from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
 
     log_to_stderr("warning")
     columns = (TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TimeElapsedColumn())
@@ -59,7 +59,7 @@ def _print_result(result: RangeTestResult, training: Path | None, plot_file: Pat
     """Print the suggested learning rate. `training` is the spec file, or None if the spec is a search."""
     from ripieno.orchestrator.cli.run_output_formatting import render_commands, render_pairs
     from ripieno.orchestrator.cli.terminal_output import print_blocks
-    from ripieno.orchestrator.lr_range_test import render_curve
+    from ripieno.orchestrator.runs.lr_range_test import render_curve
 
     low, best, high = (f"{value:.2g}" for value in (result.least, result.best, result.most))
     if json:

@@ -14,7 +14,7 @@ from typing import Annotated
 
 import typer
 
-from ripieno.machine_size import measure_machine
+from ripieno._shared.machine_size import measure_machine
 
 MAX_DEFAULT_THREADS = 4
 """Each thread holds a tensor, and more threads only wait for the disk."""

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from shutil import copyfile
 
-from ripieno.orchestrator import templates
+from ripieno.orchestrator.cli import templates
 from ripieno.orchestrator.errors import BadInput
 
 FILES = Path(templates.__file__).parent

@@ -14,8 +14,8 @@ from ripieno.orchestrator.cli.shared_options import RUNS, Json, State
 from ripieno.orchestrator.text_formatting import format_count
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.client.admin_calls import Node
-    from ripieno.orchestrator.client.controller_client import Client
+    from ripieno.orchestrator.runs.client.admin_calls import Node
+    from ripieno.orchestrator.runs.client.controller_client import Client
 
 Reason = Annotated[
     str, typer.Option(metavar="TEXT", help="Reason for the maintenance, shown to users whose runs have to wait.")

@@ -5,8 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, get_args, get_type_hints
 
-from ripieno.orchestrator.errors import BadInput
-from ripieno.uri_detection import (
+from ripieno._shared.uri_detection import (
     COPY_FIX,
     STATE_FIX,
     describe_database_uri,
@@ -14,6 +13,7 @@ from ripieno.uri_detection import (
     describe_model_uri,
     describe_uri,
 )
+from ripieno.orchestrator.errors import BadInput
 
 
 def check_path_parameters(context: Any) -> None:

@@ -10,16 +10,16 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.replay.journal_replay import replay_actions
-from ripieno.orchestrator.replay.stored_run_reader import read_replayable
-from ripieno.orchestrator.running.waiting_report import explain_waiting
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.summary.run_statistics import Summary
-from ripieno.orchestrator.summary.time_breakdown import TimeBreakdown, TimeCategory, suggest_speedups
-from ripieno.orchestrator.summary.waiting_formatting import list_waiting_sentences
+from ripieno.orchestrator.runs.lifecycle.waiting_report import explain_waiting
+from ripieno.orchestrator.runs.replay.journal_replay import replay_actions
+from ripieno.orchestrator.runs.replay.stored_run_reader import read_replayable
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.runs.statistics.run_statistics import Summary
+from ripieno.orchestrator.runs.statistics.time_breakdown import TimeBreakdown, TimeCategory, suggest_speedups
+from ripieno.orchestrator.runtime.summary.waiting_formatting import list_waiting_sentences
 from ripieno.orchestrator.text_formatting import format_duration
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 LABELS = {
     TimeCategory.START: "start-up",

@@ -13,8 +13,8 @@ from ripieno.orchestrator.cli.remote_commands import may_use_local_runs, should_
 from ripieno.orchestrator.cli.shared_options import RUNS, State
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.client.controller_client import Client
-    from ripieno.orchestrator.client.response_types import SubmittedRun
+    from ripieno.orchestrator.runs.client.controller_client import Client
+    from ripieno.orchestrator.runs.client.response_types import SubmittedRun
 
 Run = Annotated[str, typer.Argument(metavar="RUN", help="Full name of a submitted run.")]
 T = TypeVar("T")
@@ -28,21 +28,21 @@ def watch(
 ) -> None:
     """Show the progress of submitted runs until they end."""
     from ripieno.orchestrator.cli.watch_command import watch_runs
-    from ripieno.orchestrator.client.controller_client import Client
+    from ripieno.orchestrator.runs.client.controller_client import Client
 
     watch_runs(Client(state), run, state)
 
 
 def cancel(run: Run, state: State = RUNS) -> None:
     """Cancel a submitted run. It can still be resumed."""
-    from ripieno.orchestrator.client.controller_client import Client
+    from ripieno.orchestrator.runs.client.controller_client import Client
 
     _print_confirmation(Client(state).cancel(run), "is being canceled")
 
 
 def pause(run: Run, state: State = RUNS) -> None:
     """Pause a submitted run and free its resources until `ripieno resume`."""
-    from ripieno.orchestrator.client.controller_client import Client
+    from ripieno.orchestrator.runs.client.controller_client import Client
 
     _print_confirmation(Client(state).pause(run), "is being paused")
 
@@ -58,7 +58,7 @@ def priority(
     state: State = RUNS,
 ) -> None:
     """Set a submitted run's priority. It can preempt runs of lower priority."""
-    from ripieno.orchestrator.client.controller_client import Client
+    from ripieno.orchestrator.runs.client.controller_client import Client
 
     _print_confirmation(Client(state).priority(run, number), f"now has priority {number}")
 
@@ -91,7 +91,7 @@ def access(
     """Print a user's access file, for RIPIENO_ACCESS. Any earlier one becomes invalid."""
     import msgspec
 
-    from ripieno.orchestrator.client.controller_client import Client
+    from ripieno.orchestrator.runs.client.controller_client import Client
 
     if revoke:
         Client(state).dismiss(user)
@@ -102,7 +102,7 @@ def access(
 
 def resume_via_controller(run: str, state: Path, resources: Sequence[str] = ()) -> bool:
     """Ask the controller to resume the run. Return False if the controller is not responsible for it."""
-    from ripieno.orchestrator.client.credentials_file import is_remote
+    from ripieno.orchestrator.runs.client.credentials_file import is_remote
 
     if (known := find_submitted(run, state, quiet=True)) is None:
         return False
@@ -115,7 +115,7 @@ def resume_via_controller(run: str, state: Path, resources: Sequence[str] = ()) 
             f"--set cannot change the resources of {run} while the controller manages it. "
             "Resume it without --set, or submit a new run."
         )
-    from ripieno.orchestrator.client.controller_client import Client
+    from ripieno.orchestrator.runs.client.controller_client import Client
 
     Client(state).resume(run)
     print(f"{run} is queued and will resume when resources are free")
@@ -133,10 +133,10 @@ def list_submitted(state: Path, limit: int = 0) -> Sequence[SubmittedRun]:
     They are followed by the latest runs that failed before they had a folder, or for a remote controller by all its
     latest finished runs. The errors of a remote controller are raised.
     """
-    from ripieno.orchestrator.client.credentials_file import is_remote
+    from ripieno.orchestrator.runs.client.credentials_file import is_remote
 
     if is_remote(state):
-        from ripieno.orchestrator.client.controller_client import Client
+        from ripieno.orchestrator.runs.client.controller_client import Client
 
         return Client(state).runs(MAX_FINISHED_SHOWN, limit=limit)
     runs = _query_controller(state, lambda client: client.runs(MAX_FINISHED_SHOWN, limit=limit)) or ()
@@ -150,8 +150,8 @@ def list_submitted(state: Path, limit: int = 0) -> Sequence[SubmittedRun]:
 
 def filter_submitted(state: Path, conditions: Mapping[str, object]) -> Sequence[SubmittedRun]:
     """Return the local controller's runs that match conditions, among those whose state only the queue knows."""
-    from ripieno.orchestrator.client.credentials_file import is_remote
-    from ripieno.orchestrator.replay.run_status import get_spec_value
+    from ripieno.orchestrator.runs.client.credentials_file import is_remote
+    from ripieno.orchestrator.runs.replay.run_status import get_spec_value
     from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 
     facts = {key: value for key, value in conditions.items() if key in ("status", "name")}
@@ -183,9 +183,9 @@ def find_submitted(run: str, state: Path, *, quiet: bool = False) -> SubmittedRu
     The errors of a remote controller are raised, unless the name means a run on this machine.
     """
     if should_ask_controller([run], state):
-        from ripieno.orchestrator.client.controller_client import Client
-        from ripieno.orchestrator.client.credentials_file import ControllerUnreachable
-        from ripieno.orchestrator.client.errors import NotSubmitted
+        from ripieno.orchestrator.runs.client.controller_client import Client
+        from ripieno.orchestrator.runs.client.credentials_file import ControllerUnreachable
+        from ripieno.orchestrator.runs.client.errors import NotSubmitted
 
         try:
             return Client(state).run(run)
@@ -199,12 +199,16 @@ def find_submitted(run: str, state: Path, *, quiet: bool = False) -> SubmittedRu
 
 def _query_controller(state: Path, request: Callable[[Client], T], *, quiet: bool = False) -> T | None:
     """Query the controller, or return None, with a warning unless there is no controller or no such run."""
-    from ripieno.orchestrator.client.credentials_file import AccessFileInvalid, ControllerUnreachable, find_access_file
+    from ripieno.orchestrator.runs.client.credentials_file import (
+        AccessFileInvalid,
+        ControllerUnreachable,
+        find_access_file,
+    )
 
     if not find_access_file(state).exists():
         return None
-    from ripieno.orchestrator.client.controller_client import Client
-    from ripieno.orchestrator.client.errors import NotSubmitted, Refused
+    from ripieno.orchestrator.runs.client.controller_client import Client
+    from ripieno.orchestrator.runs.client.errors import NotSubmitted, Refused
 
     try:
         return request(Client(state))
@@ -220,6 +224,6 @@ def _query_controller(state: Path, request: Callable[[Client], T], *, quiet: boo
 
 
 def _print_confirmation(run: SubmittedRun, message: str) -> None:
-    from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
+    from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES
 
     print(f"{run.run} has already ended: {run.status}" if run.status in FINISHED_STATUSES else f"{run.run} {message}")

@@ -18,15 +18,15 @@ from ripieno.orchestrator.cli.run_output_formatting import (
     render_pairs,
     render_status,
 )
-from ripieno.orchestrator.client.response_types import SubmittedRun
-from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
-from ripieno.orchestrator.progress import terminal_display, text_and_json_output
+from ripieno.orchestrator.runs.client.response_types import SubmittedRun
+from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES, Status
+from ripieno.orchestrator.runs.terminal import terminal_display, text_and_json_output
 from ripieno.orchestrator.text_formatting import format_count, format_duration, format_headline, format_progress
 
 
 def format_title(run: SubmittedRun) -> str:
     """Return the run's name and a short description of its spec."""
-    from ripieno.orchestrator.verbs.spec_summary import summarize_stored_spec
+    from ripieno.orchestrator.runs.spec_summary import summarize_stored_spec
 
     return f"{run.run} · {summarize_stored_spec(run.spec)}"
 
@@ -67,7 +67,7 @@ def render_submitted(
     run: SubmittedRun, folder: Path, now_s: float, extra_rows: Sequence[tuple[str, str]] = ()
 ) -> RenderableType:
     """Render the details of one run. `folder` is its local folder, which may not exist."""
-    from ripieno.orchestrator.verbs.spec_summary import describe_stored_spec
+    from ripieno.orchestrator.runs.spec_summary import describe_stored_spec
 
     rows = [*list_queue_facts(run, now_s), *extra_rows, *describe_stored_spec(run.spec)]
     if run.status in FINISHED_STATUSES:

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import typer
 
-from ripieno.orchestrator.client.credentials_file import AccessFileInvalid, ControllerUnreachable, is_remote
-from ripieno.orchestrator.storage.run_lookup import LAST, NoSuchRun, find_run_anywhere, list_run_folders
+from ripieno.orchestrator.engine.storage.run_lookup import LAST, NoSuchRun, find_run_anywhere, list_run_folders
+from ripieno.orchestrator.runs.client.credentials_file import AccessFileInvalid, ControllerUnreachable, is_remote
 
 
 def forward_if_remote(
@@ -29,7 +29,7 @@ def forward_if_remote(
     """
     if not should_ask_controller(runs, state):
         return
-    from ripieno.orchestrator.client.errors import NotSubmitted
+    from ripieno.orchestrator.runs.client.errors import NotSubmitted
 
     switches = [f"--{name}" for name, is_set in flags.items() if is_set]
     try:
@@ -43,7 +43,7 @@ def forward_if_remote(
 
 def forward(command: str, runs: Sequence[str], options: Sequence[str], state: Path, target: Path | None = None) -> int:
     """Run a command on the controller, print its output, and return its exit code."""
-    from ripieno.orchestrator.client.controller_client import Client
+    from ripieno.orchestrator.runs.client.controller_client import Client
 
     return Client(state).execute(command, runs, options, target, _print_output)
 

@@ -15,16 +15,16 @@ from typing import Any
 import msgspec
 
 from ripieno.cluster.text_sanitizing import sanitize_cell
-from ripieno.orchestrator.environment.environment_activation import activate_environment
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.location.entry_points import RERUN, Call
-from ripieno.orchestrator.models.model_reference_resolution import query_run
-from ripieno.orchestrator.preflight.locate_spec import locate_spec
-from ripieno.orchestrator.preflight.validate_spec import check_statically
+from ripieno.orchestrator.runs.location.entry_points import RERUN, Call
+from ripieno.orchestrator.runs.preflight.locate_spec import locate_spec
+from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
+from ripieno.orchestrator.runtime.environment.environment_activation import activate_environment
+from ripieno.orchestrator.runtime.models.model_reference_resolution import query_run
+from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
+from ripieno.orchestrator.runtime.user_code.kept_code import name_files
 from ripieno.orchestrator.spec.stored_spec_loading import upgrade
 from ripieno.orchestrator.tracking.code_record import PACKAGES, RECORD, SOURCES, CodeRecord, list_packages
-from ripieno.orchestrator.user_code.import_path import add_import_paths
-from ripieno.orchestrator.user_code.kept_code import name_files
 
 PLACE_KEYS = ("state", "storage", "schedule")
 """Spec keys that belong to the first run's machine or queue."""

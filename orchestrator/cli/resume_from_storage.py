@@ -4,9 +4,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from ripieno.orchestrator.cli.log_config import log_to_stderr
-from ripieno.orchestrator.environment.environment_activation import activate_environment
-from ripieno.orchestrator.location.choices import Location
-from ripieno.orchestrator.preflight.validate_spec import SpecInput, check_statically, is_piped
+from ripieno.orchestrator.runs.location.choices import Location
+from ripieno.orchestrator.runs.preflight.validate_spec import SpecInput, check_statically, is_piped
+from ripieno.orchestrator.runtime.environment.environment_activation import activate_environment
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 
 
@@ -26,13 +26,13 @@ def restore_for_resume(source: SpecInput, location: Location, folder: Path, name
         return None
     log_to_stderr("info")
     activate_environment(spec, Path(spec.state))  # it may have the credentials
-    from ripieno.orchestrator.replay.restore_backup import restore_if_newer
+    from ripieno.orchestrator.runs.replay.restore_backup import restore_if_newer
 
     for each in [name] if seeds == 1 else [f"{name}-{spec.seed + number}" for number in range(seeds)]:
         restore_if_newer(spec, each, folder)
     if seeds > 1 or not Path(spec.state, name).exists():
         return None
-    from ripieno.orchestrator.running.existing_run_detection import SpecMismatch, find_existing_run
+    from ripieno.orchestrator.runs.lifecycle.existing_run_detection import SpecMismatch, find_existing_run
 
     with suppress(SpecMismatch):  # the preflight checks may replace a value
         return spec if find_existing_run(spec, name, location.open_keys) else None

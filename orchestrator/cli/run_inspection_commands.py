@@ -16,12 +16,12 @@ from ripieno.orchestrator.cli import queue_commands
 from ripieno.orchestrator.cli.json_output import encode_json, print_text_or_json
 from ripieno.orchestrator.cli.remote_commands import forward, forward_if_remote, should_ask_controller
 from ripieno.orchestrator.cli.shared_options import RUNS, Json, RunName, State, find_run_or_bundle, parse_address
-from ripieno.orchestrator.client.credentials_file import is_remote
-from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
-from ripieno.orchestrator.user_code.import_path import add_import_paths
+from ripieno.orchestrator.runs.client.credentials_file import is_remote
+from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES
+from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.client.response_types import SubmittedRun
+    from ripieno.orchestrator.runs.client.response_types import SubmittedRun
 
 MAX_LISTED = 50
 """Number of runs that `list` prints without --all."""
@@ -33,8 +33,8 @@ def replay(run: RunName, state: State = RUNS, json: Json = False) -> None:
     add_import_paths(Path.cwd())
     from ripieno.orchestrator.cli.log_config import log_to_stderr
     from ripieno.orchestrator.cli.run_output_formatting import render_replay
-    from ripieno.orchestrator.replay.stored_run_reader import list_stage_folders
-    from ripieno.orchestrator.replay.weight_verification import replay as do_again
+    from ripieno.orchestrator.runs.replay.stored_run_reader import list_stage_folders
+    from ripieno.orchestrator.runs.replay.weight_verification import replay as do_again
 
     log_to_stderr("warning")
     identical = True
@@ -52,9 +52,9 @@ def bundle(
 ) -> None:
     """Pack a run into one file for sharing, without data or credentials."""
     forward_if_remote("bundle", [run], state, to or Path(f"{run}.tar.gz"))
-    from ripieno.orchestrator.client.credentials_file import FOLDER
-    from ripieno.orchestrator.replay.run_archive import SUFFIX, write_bundle
-    from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
+    from ripieno.orchestrator.engine.storage.run_lookup import find_run_anywhere
+    from ripieno.orchestrator.runs.client.credentials_file import FOLDER
+    from ripieno.orchestrator.runs.replay.run_archive import SUFFIX, write_bundle
 
     folder = find_run_anywhere(run, state)
     file = to or Path(f"{folder.name}{SUFFIX}")
@@ -70,9 +70,9 @@ def report(
     """Write a self-contained HTML report of one or more runs."""
     forward_if_remote("report", runs, state, to)
     from ripieno.orchestrator.cli.run_output_formatting import render_run, render_text
-    from ripieno.orchestrator.html_report import write_report
-    from ripieno.orchestrator.replay.run_status import read_status
-    from ripieno.orchestrator.replay.stored_run_reader import list_stage_folders
+    from ripieno.orchestrator.runs.html_report import write_report
+    from ripieno.orchestrator.runs.replay.run_status import read_status
+    from ripieno.orchestrator.runs.replay.stored_run_reader import list_stage_folders
 
     found = list(dict.fromkeys(find_run_or_bundle(run, state) for run in runs))
     texts = {
@@ -90,7 +90,7 @@ def export(
     """Export a run's model with its class names and preprocessing. An unfinished run gives its newest checkpoint."""
     forward_if_remote("export", [run], state, folder)
     add_import_paths(Path.cwd())
-    from ripieno.orchestrator.running.newest_checkpoint_lookup import export_newest
+    from ripieno.orchestrator.runs.lifecycle.newest_checkpoint_lookup import export_newest
 
     if checkpoint := export_newest(run, state, folder):
         print(f"{run} has not finished, so the export contains {checkpoint}")
@@ -108,7 +108,7 @@ def download(
     """Copy a run's models, results and outputs, or a registered model, to a folder on this machine."""
     source = source.removeprefix("run:")
     forward_if_remote("download", [source], state, folder)
-    from ripieno.orchestrator.replay.artifact_download import download as copy
+    from ripieno.orchestrator.runs.replay.artifact_download import download as copy
 
     copy(source, state, folder, link=link)
     print(f"downloaded to {folder}: {', '.join(sorted(sanitize_cell(file.name) for file in folder.iterdir()))}")
@@ -117,7 +117,7 @@ def download(
 def files(run: RunName, state: State = RUNS, json: Json = False) -> None:
     """List the files that `download` would copy, with their sizes."""
     forward_if_remote("files", [run], state, json=json)
-    from ripieno.orchestrator.replay.artifact_download import list_run_files
+    from ripieno.orchestrator.runs.replay.artifact_download import list_run_files
 
     sizes = {str(name): file.stat().st_size for name, file in sorted(list_run_files(run, state).items())}
     if json:
@@ -132,7 +132,7 @@ def diff(run: RunName, other: RunName, state: State = RUNS, json: Json = False) 
     """Compare two runs: spec, code, machine, task files and results."""
     forward_if_remote("diff", [run, other], state, json=json)
     from ripieno.orchestrator.cli.run_output_formatting import render_diff
-    from ripieno.orchestrator.replay.run_diff import diff_runs
+    from ripieno.orchestrator.runs.replay.run_diff import diff_runs
 
     first, second = find_run_or_bundle(run, state), find_run_or_bundle(other, state)
     found = list(diff_runs(first, second))
@@ -168,13 +168,13 @@ def list_(
     """List runs, newest first."""
     from ripieno.orchestrator.cli.run_output_formatting import render_runs
     from ripieno.orchestrator.cli.terminal_output import print_blocks
-    from ripieno.orchestrator.replay.run_status import (
+    from ripieno.orchestrator.engine.storage.run_lookup import list_run_folders
+    from ripieno.orchestrator.runs.replay.run_status import (
         filter_runs,
         find_ranking_direction,
         rank_runs,
         read_status_or_damage,
     )
-    from ripieno.orchestrator.storage.run_lookup import list_run_folders
 
     conditions = _parse_conditions(where or ())
     if is_remote(state) and (best or where or (every and not json)):
@@ -236,7 +236,7 @@ def _print_queue(queued: Sequence[SubmittedRun], *, limited: bool, followed: boo
 
 
 def _print_no_runs(state: Path) -> None:
-    from ripieno.orchestrator.storage.run_lookup import list_state_folders
+    from ripieno.orchestrator.engine.storage.run_lookup import list_state_folders
 
     print(f"no runs in {state}; start one with: ripieno run SPEC")
     for other in list_state_folders():
@@ -278,7 +278,7 @@ def show(
     json: Json = False,
 ) -> None:
     """Show a run's status, metrics and files."""
-    from ripieno.orchestrator.storage.run_lookup import NoSuchRun
+    from ripieno.orchestrator.engine.storage.run_lookup import NoSuchRun
 
     if should_ask_controller([run], state):
         queued = queue_commands.find_submitted(run, state)
@@ -300,8 +300,8 @@ def show(
         _print_advice(folder, json)
         return
     from ripieno.orchestrator.cli.run_output_formatting import render_run
-    from ripieno.orchestrator.replay.run_archive import is_bundle
-    from ripieno.orchestrator.replay.run_status import read_status
+    from ripieno.orchestrator.runs.replay.run_archive import is_bundle
+    from ripieno.orchestrator.runs.replay.run_status import read_status
 
     queued = queue_commands.find_submitted(folder.name, state)
     # The JSON of a stopping run keeps the keys of its folder's record.
@@ -323,8 +323,8 @@ def show(
 
 def _print_decisions(folder: Path, every: bool, json: bool) -> None:
     from ripieno.orchestrator.cli.quorum_decision_report import HEADER, DecisionTable, encode_span, group_rounds
-    from ripieno.orchestrator.replay.journal_replay import replay_decisions
-    from ripieno.orchestrator.replay.stored_run_reader import list_stage_folders
+    from ripieno.orchestrator.runs.replay.journal_replay import replay_decisions
+    from ripieno.orchestrator.runs.replay.stored_run_reader import list_stage_folders
 
     parts, table = list_stage_folders(folder), DecisionTable()
     for part in parts:
@@ -340,7 +340,7 @@ def _print_decisions(folder: Path, every: bool, json: bool) -> None:
 
 def _print_advice(folder: Path, json: bool) -> None:
     from ripieno.orchestrator.cli.performance_advice import analyze_run, render_advice
-    from ripieno.orchestrator.replay.stored_run_reader import list_stage_folders
+    from ripieno.orchestrator.runs.replay.stored_run_reader import list_stage_folders
 
     for part in list_stage_folders(folder):
         found = analyze_run(part)
@@ -373,7 +373,7 @@ def ui(
 ) -> None:
     """Serve a web UI to monitor runs and manage the queue."""
     from ripieno.orchestrator.cli.web_ui_pages import open_source
-    from ripieno.orchestrator.ui.server import serve
+    from ripieno.orchestrator.runs.web_ui.server import serve
 
     runs = "the controller's runs" if is_remote(state) else f"the runs in {state}"
     serve(

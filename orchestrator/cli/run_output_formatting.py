@@ -15,13 +15,13 @@ from rich.table import Table
 from rich.text import Text
 
 from ripieno.cluster.text_sanitizing import sanitize_cell
-from ripieno.orchestrator.core.event_and_action_types import Cause
-from ripieno.orchestrator.replay.run_status import Run, find_metric_name
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.storage.run_lookup import DEFAULT_STATE
-from ripieno.orchestrator.strategies.progress_bar_goal import NODES_FINISHED
-from ripieno.orchestrator.summary.late_worker_results import compute_quantiles
-from ripieno.orchestrator.summary.run_outcome_types import (
+from ripieno.orchestrator.engine.core.event_and_action_types import Cause
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.run_lookup import DEFAULT_STATE
+from ripieno.orchestrator.runs.replay.run_status import Run, find_metric_name
+from ripieno.orchestrator.runtime.strategy.progress_bar_goal import NODES_FINISHED
+from ripieno.orchestrator.runtime.summary.late_worker_results import compute_quantiles
+from ripieno.orchestrator.runtime.summary.run_outcome_types import (
     EXIT_CODE,
     MAX_WORKERS_SHOWN,
     Faults,
@@ -31,7 +31,7 @@ from ripieno.orchestrator.summary.run_outcome_types import (
     TimeSaved,
     WorkerStats,
 )
-from ripieno.orchestrator.summary.waiting_formatting import list_waiting_rows
+from ripieno.orchestrator.runtime.summary.waiting_formatting import list_waiting_rows
 from ripieno.orchestrator.text_formatting import (
     format_count,
     format_duration,
@@ -44,9 +44,9 @@ from ripieno.orchestrator.text_formatting import (
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.cli.doctor_command import Finding
-    from ripieno.orchestrator.core.event_and_action_types import Json
-    from ripieno.orchestrator.replay.federated_site_status import SiteStatus
-    from ripieno.orchestrator.replay.run_diff import Difference
+    from ripieno.orchestrator.engine.core.event_and_action_types import Json
+    from ripieno.orchestrator.runs.replay.federated_site_status import SiteStatus
+    from ripieno.orchestrator.runs.replay.run_diff import Difference
 
 LABEL_WIDTH = 13
 """Width of the label column, which fits "test accuracy"."""
@@ -225,7 +225,7 @@ def render_run(
     run: Run, extra_rows: Iterable[tuple[str, str]] = (), commands: Sequence[tuple[str, str]] | None = None
 ) -> RenderableType:
     """Render the details of one run. `extra_rows` and `commands` are as in `render_outcome`."""
-    from ripieno.orchestrator.verbs.spec_summary import describe_stored_spec
+    from ripieno.orchestrator.runs.spec_summary import describe_stored_spec
 
     started = datetime.fromtimestamp(run.started_s).strftime("%Y-%m-%d %H:%M:%S")
     rows = [*extra_rows, ("started", started), *describe_stored_spec(run.spec)]

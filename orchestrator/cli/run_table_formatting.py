@@ -17,10 +17,10 @@ from ripieno.orchestrator.cli.run_output_formatting import (
     render_commands,
     render_status,
 )
-from ripieno.orchestrator.client.response_types import SubmittedRun
-from ripieno.orchestrator.client.run_status import Status
-from ripieno.orchestrator.progress.text_and_json_output import SAVING
-from ripieno.orchestrator.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.runs.client.response_types import SubmittedRun
+from ripieno.orchestrator.runs.client.run_status import Status
+from ripieno.orchestrator.runs.terminal.text_and_json_output import SAVING
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.text_formatting import format_duration, format_headline
 
 PROGRAMS = ("ripieno ", "mlflow ")
@@ -76,7 +76,7 @@ def _make_table(*columns: str, last: str = "") -> Table:
 
 
 def _list_notes(spec: Mapping[str, Any], outcome: Outcome) -> Iterator[str]:
-    from ripieno.orchestrator.verbs.spec_summary import describe_stored_method
+    from ripieno.orchestrator.runs.spec_summary import describe_stored_method
 
     yield describe_stored_method(spec, outcome)
     if saved := outcome.time_saved:

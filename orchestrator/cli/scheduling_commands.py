@@ -17,8 +17,8 @@ from ripieno.orchestrator.cli.shared_options import RUNS, State
 from ripieno.orchestrator.text_formatting import format_count
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.scheduling import Gpus
-    from ripieno.orchestrator.scheduling.cluster_model import Slots
+    from ripieno.orchestrator.controller.scheduling import Gpus
+    from ripieno.orchestrator.controller.scheduling.cluster_model import Slots
 
 Database = Annotated[
     str,
@@ -45,8 +45,8 @@ def replay(
 ) -> None:
     """Recompute the recorded scheduling decisions and compare. Exits with 1 if any differs."""
     from ripieno.orchestrator.controller.run_queue import Queue
+    from ripieno.orchestrator.controller.scheduling import POLICIES
     from ripieno.orchestrator.controller.scheduling_log import DecisionLog
-    from ripieno.orchestrator.scheduling import POLICIES
 
     if policy is not None:
         require_policy(policy)
@@ -98,10 +98,10 @@ def simulate(
     """Simulate scheduling policies on a job trace."""
     from rich.console import Console
 
+    from ripieno.orchestrator.controller.scheduling import POLICIES
     from ripieno.orchestrator.controller.simulator.job_trace_csv import read_trace
     from ripieno.orchestrator.controller.simulator.scheduling_report import WIDTH, build_policy_table, plot_policies
     from ripieno.orchestrator.controller.simulator.trace_simulation import simulate_trace
-    from ripieno.orchestrator.scheduling import POLICIES
 
     for name in policy or ():
         require_policy(name)
@@ -149,7 +149,7 @@ def _describe_allocation(allocation: Slots | Gpus | None) -> str:
 
 
 def require_policy(policy: str) -> None:
-    from ripieno.orchestrator.scheduling import POLICIES
+    from ripieno.orchestrator.controller.scheduling import POLICIES
 
     if policy not in POLICIES:
         raise typer.BadParameter(f"unknown policy {policy!r}; choose one of {', '.join(POLICIES)}")

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ripieno.orchestrator.storage.run_folder import RESERVED_NAMES, RUN_NAME_PATTERN
-from ripieno.orchestrator.storage.run_lookup import DEFAULT_STATE
+from ripieno.orchestrator.engine.storage.run_folder import RESERVED_NAMES, RUN_NAME_PATTERN
+from ripieno.orchestrator.engine.storage.run_lookup import DEFAULT_STATE
 
 if TYPE_CHECKING:
     from ripieno.cluster.worker_connections import Address
@@ -37,7 +37,7 @@ def parse_address(text: str) -> Address:
 
 def _complete_run_name(incomplete: str) -> list[str]:
     """Complete a run name for the shell."""
-    from ripieno.orchestrator.storage.run_lookup import LAST, list_run_folders
+    from ripieno.orchestrator.engine.storage.run_lookup import LAST, list_run_folders
 
     return [name for name in (LAST, *(folder.name for folder in list_run_folders(RUNS))) if name.startswith(incomplete)]
 
@@ -111,8 +111,8 @@ RUNS = DEFAULT_STATE
 
 def find_run_or_bundle(run: str, state: Path) -> Path:
     """Return the run's folder, like `find_run_anywhere`. A bundle is unpacked to a folder that is removed at exit."""
-    from ripieno.orchestrator.replay.run_archive import is_bundle, open_bundle
-    from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
+    from ripieno.orchestrator.engine.storage.run_lookup import find_run_anywhere
+    from ripieno.orchestrator.runs.replay.run_archive import is_bundle, open_bundle
 
     if not is_bundle(run):
         return find_run_anywhere(run, state)

@@ -11,10 +11,10 @@ from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, T
 from rich.text import Text
 
 from ripieno.orchestrator.cli.json_output import encode_json
-from ripieno.orchestrator.user_code.import_path import add_import_paths
+from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.simulation import Assumptions, SimulationResult
+    from ripieno.orchestrator.runs.simulation import Assumptions, SimulationResult
     from ripieno.orchestrator.spec import Spec
 
 PLOT_FILE = "simulation.png"
@@ -137,9 +137,9 @@ def simulate(
     json: Annotated[bool, typer.Option("--json", help="Print only JSON.")] = False,
 ) -> None:
     """Estimate the time and cost of each quorum on virtual workers."""
-    from ripieno.orchestrator.preflight import check
-    from ripieno.orchestrator.simulation import Assumptions
-    from ripieno.orchestrator.storage.run_lookup import find_run
+    from ripieno.orchestrator.engine.storage.run_lookup import find_run
+    from ripieno.orchestrator.runs.preflight import check
+    from ripieno.orchestrator.runs.simulation import Assumptions
 
     add_import_paths(Path.cwd(), spec.absolute().parent)
     assumptions = Assumptions(
@@ -164,7 +164,7 @@ def simulate(
 
 
 def _simulate_with_progress(spec: Spec, assumptions: Assumptions, workers: int | None) -> SimulationResult:
-    from ripieno.orchestrator.simulation import simulate_quorums
+    from ripieno.orchestrator.runs.simulation import simulate_quorums
 
     columns = (TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TimeElapsedColumn())
     with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
@@ -178,8 +178,8 @@ def _simulate_with_progress(spec: Spec, assumptions: Assumptions, workers: int |
 
 
 def _print_result(result: SimulationResult, out: Path, json: bool) -> None:
-    from ripieno.orchestrator.simulation.result_plots import plot_simulation
-    from ripieno.orchestrator.simulation.results_table import COLUMNS, build_quorum_table
+    from ripieno.orchestrator.runs.simulation.result_plots import plot_simulation
+    from ripieno.orchestrator.runs.simulation.results_table import COLUMNS, build_quorum_table
 
     out.mkdir(parents=True, exist_ok=True)
     plot_simulation(result, out / PLOT_FILE)

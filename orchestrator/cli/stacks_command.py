@@ -7,8 +7,8 @@ import time
 
 from ripieno.orchestrator.cli.remote_commands import forward_if_remote
 from ripieno.orchestrator.cli.shared_options import RUNS, RunName, State
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import BadInput, RipienoError
-from ripieno.orchestrator.storage.run_folder import RunFolder
 
 POLL_S = 0.1
 ANSWER_S = 90.0
@@ -18,9 +18,9 @@ ANSWER_S = 90.0
 def stacks(run: RunName, state: State = RUNS) -> None:
     """Print the Python stack of each rank of a running command, or else the last saved stacks."""
     forward_if_remote("stacks", [run], state)
-    from ripieno.orchestrator.replay.run_status import has_engine, read_status
-    from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
-    from ripieno.orchestrator.worker_pools.stack_reports import list_reports
+    from ripieno.orchestrator.engine.storage.run_lookup import find_run_anywhere
+    from ripieno.orchestrator.engine.worker_pools.stack_reports import list_reports
+    from ripieno.orchestrator.runs.replay.run_status import has_engine, read_status
 
     files = RunFolder(find_run_anywhere(run, state))
     if not read_status(files.path, verify_models=False).spec.get("command"):
@@ -38,7 +38,7 @@ def stacks(run: RunName, state: State = RUNS) -> None:
 
 def _request_stacks(files: RunFolder) -> None:
     """Wait until the engine has handled the request, or has exited. Raises RipienoError after `ANSWER_S`."""
-    from ripieno.orchestrator.replay.run_status import has_engine
+    from ripieno.orchestrator.runs.replay.run_status import has_engine
 
     deadline_s = time.monotonic() + ANSWER_S
     files.stacks_request.touch()

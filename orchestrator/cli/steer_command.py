@@ -8,8 +8,8 @@ import typer
 
 from ripieno.orchestrator.cli.remote_commands import forward_if_remote
 from ripieno.orchestrator.cli.shared_options import RUNS, RunName, State
+from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.errors import OrderRefused
-from ripieno.orchestrator.storage.uris import redact_credentials
 
 Finish = Annotated[bool, typer.Option("--finish", help="Stop all trials, and deliver the best so far.")]
 NoConfirm = Annotated[bool, typer.Option("--no-confirm", help="With --finish, also skip search.confirm.")]
@@ -41,7 +41,7 @@ def steer(
     state: State = RUNS,
 ) -> None:
     """Finish a search early, change its budget, stop a trial or add one."""
-    from ripieno.orchestrator.running.order_sending import build_order, format_options, send_order
+    from ripieno.orchestrator.runs.lifecycle.order_sending import build_order, format_options, send_order
 
     if len(stop_trial or ()) > 1 or len(add or ()) > 1:
         raise OrderRefused("--stop-trial and --add take one trial at a time. Repeat the command for the others.")

@@ -28,13 +28,13 @@ from ripieno.orchestrator.cli.external_program_arguments import (
 from ripieno.orchestrator.cli.interrupt_handling import INTERRUPTED, end_command
 from ripieno.orchestrator.cli.shared_options import Name, Overrides, StateOfRun
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.location.entry_points import SUBMIT, Call, delegate
+from ripieno.orchestrator.runs.location.entry_points import SUBMIT, Call, delegate
+from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 from ripieno.orchestrator.supported_platforms import require_linux
-from ripieno.orchestrator.user_code.import_path import add_import_paths
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.client.controller_client import Client
-    from ripieno.orchestrator.client.submission import Draft
+    from ripieno.orchestrator.runs.client.controller_client import Client
+    from ripieno.orchestrator.runs.client.submission import Draft
     from ripieno.orchestrator.spec import Spec
 
 Specs = Annotated[
@@ -125,8 +125,8 @@ def submit(
         *(overrides or ()),
         *([] if state is None else [f"state={json.dumps(str(state))}"]),
     ]
-    from ripieno.orchestrator.client.controller_client import Client
-    from ripieno.orchestrator.client.submission import draft_runs, label_files
+    from ripieno.orchestrator.runs.client.controller_client import Client
+    from ripieno.orchestrator.runs.client.submission import draft_runs, label_files
 
     folders = {file.resolve() if file.is_dir() else file.absolute().parent for file in files}
     add_import_paths(Path.cwd(), *(folders if len(folders) == 1 else ()))
@@ -157,7 +157,7 @@ def submit(
 
 def _describe_preemption(run: str, spec: Spec) -> str:
     """Say what a preemption would cost a run, and how to avoid that. Return "" if it cannot be preempted."""
-    from ripieno.orchestrator.verbs.registry import build_profile
+    from ripieno.orchestrator.runs.verb_registry import build_profile
 
     if not spec.schedule.preemptible:
         return ""

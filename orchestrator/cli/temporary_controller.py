@@ -15,25 +15,25 @@ from typing import Any, NamedTuple, NoReturn
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.cluster.subprocess_supervision import SupervisedCommand
-from ripieno.orchestrator.client.controller_client import POLL_S, Client
-from ripieno.orchestrator.client.credentials_file import (
+from ripieno.orchestrator.controller.auth import UserStore
+from ripieno.orchestrator.controller.leader_election import acquire_leadership
+from ripieno.orchestrator.controller.run_deletion import delete_runs
+from ripieno.orchestrator.controller.run_queue import NO_PLACEMENT, Queue
+from ripieno.orchestrator.engine.storage.run_lookup import remember_state_folder
+from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, write_durably
+from ripieno.orchestrator.errors import BadInput, RipienoError
+from ripieno.orchestrator.runs.client.controller_client import POLL_S, Client
+from ripieno.orchestrator.runs.client.credentials_file import (
     TEMPORARY_LOCK,
     VARIABLE,
     Access,
     ControllerUnreachable,
     get_local_access_file,
 )
-from ripieno.orchestrator.client.run_status import DesiredState, Status
-from ripieno.orchestrator.client.submission import Draft, make_run_name
-from ripieno.orchestrator.controller.auth import UserStore
-from ripieno.orchestrator.controller.leader_election import acquire_leadership
-from ripieno.orchestrator.controller.run_deletion import delete_runs
-from ripieno.orchestrator.controller.run_queue import NO_PLACEMENT, Queue
-from ripieno.orchestrator.errors import BadInput, RipienoError
-from ripieno.orchestrator.location.decision import find_command_cluster
-from ripieno.orchestrator.preflight.check_environment import WORKING_DIR_COPIES, check_job_state
-from ripieno.orchestrator.storage.run_lookup import remember_state_folder
-from ripieno.orchestrator.storage.safe_file_writes import private_files, write_durably
+from ripieno.orchestrator.runs.client.run_status import DesiredState, Status
+from ripieno.orchestrator.runs.client.submission import Draft, make_run_name
+from ripieno.orchestrator.runs.location.decision import find_command_cluster
+from ripieno.orchestrator.runs.preflight.check_environment import WORKING_DIR_COPIES, check_job_state
 
 UNFINISHED = "unfinished"
 """The subfolder of the controller's folder that holds the name of each submission that is not done."""

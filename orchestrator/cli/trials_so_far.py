@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 
 from ripieno.cluster.text_sanitizing import sanitize_text
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import RipienoError
-from ripieno.orchestrator.storage.run_folder import RunFolder
 
 KEY = "so_far"
 MAX_CHARS = 1000
@@ -32,7 +32,7 @@ class TrialsSoFar(msgspec.Struct, omit_defaults=True):
         """Return (label, text) rows."""
         if not self.trials:
             return [("trials so far", f"cannot be read: {self.problem}")] if self.problem else []
-        from ripieno.orchestrator.verbs.search.trial_settings_and_results import format_config
+        from ripieno.orchestrator.search.trial_settings_and_results import format_config
 
         counts = ", ".join(f"{count:,} {status}" for status, count in sorted(self.trials.items()))
         rows = [("trials so far", f"{sum(self.trials.values()):,}: {counts}")]
@@ -50,7 +50,7 @@ def read_trials_so_far(folder: Path, spec: Mapping[str, Any]) -> TrialsSoFar:
     """Summarize a run. The summary is empty unless it is a search that has started and has no results yet."""
     if not spec.get("search"):
         return TrialsSoFar()
-    from ripieno.orchestrator.models.stored_trials import read_stored_trials
+    from ripieno.orchestrator.runtime.models.stored_trials import read_stored_trials
 
     try:
         stored = read_stored_trials(RunFolder(folder))
@@ -65,7 +65,7 @@ def read_trials_so_far(folder: Path, spec: Mapping[str, Any]) -> TrialsSoFar:
 
 def fetch_trials_so_far(run: str, state: Path) -> TrialsSoFar:
     """Ask a remote controller for the summary. It is empty if that gives none, or not to this user."""
-    from ripieno.orchestrator.client.controller_client import Client
+    from ripieno.orchestrator.runs.client.controller_client import Client
 
     output = bytearray()
     try:

@@ -21,12 +21,12 @@ from ripieno.orchestrator.cli.queue_status_formatting import format_title, rende
 from ripieno.orchestrator.cli.run_output_formatting import build_commands, render_commands
 from ripieno.orchestrator.cli.run_table_formatting import describe_progress, render_progress, render_results
 from ripieno.orchestrator.cli.terminal_output import Escaped, print_blocks
-from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.client.credentials_file import ControllerUnreachable
-from ripieno.orchestrator.client.errors import TooManyRequests
-from ripieno.orchestrator.client.response_types import SubmittedRun
-from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
-from ripieno.orchestrator.progress import open_block_view
+from ripieno.orchestrator.runs.client.controller_client import Client
+from ripieno.orchestrator.runs.client.credentials_file import ControllerUnreachable
+from ripieno.orchestrator.runs.client.errors import TooManyRequests
+from ripieno.orchestrator.runs.client.response_types import SubmittedRun
+from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES, Status
+from ripieno.orchestrator.runs.terminal import open_block_view
 
 EXIT_CODES = {Status.DONE: 0, Status.FAILED: 1, Status.CANCELLED: 130}
 POLL_INTERVAL_S = 0.5  # matches the engine's heartbeat interval

@@ -9,7 +9,6 @@ from typing import cast, get_args
 from msgspec import structs
 
 from ripieno.cluster.text_sanitizing import sanitize_text
-from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller.admin_settings import (
     Maintenance,
     TeamPolicy,
@@ -21,8 +20,9 @@ from ripieno.orchestrator.controller.auth import Caller, Role
 from ripieno.orchestrator.controller.node_table import load_nodes, save_order
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, GuardedService, require_role
 from ripieno.orchestrator.controller.run_deletion import DAY_S, delete_runs
+from ripieno.orchestrator.controller.scheduling.node_health import Order, OrderMode
 from ripieno.orchestrator.controller.usage_and_quotas import IDLE_GPU, LOST, Consumer, count_held, sum_usage_h
-from ripieno.orchestrator.scheduling.node_health import Order, OrderMode
+from ripieno.orchestrator.runs.client.errors import Refused
 from ripieno.protos import controller_pb2 as pb
 
 MAX_NAME_CHARS = 200

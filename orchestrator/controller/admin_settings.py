@@ -10,9 +10,9 @@ import structlog
 from pydantic import Field, ValidationError, field_validator
 from sqlalchemy import Column, MetaData, String, Table, Text, bindparam, delete, insert, select
 
-from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller import prometheus_metrics
 from ripieno.orchestrator.controller.run_queue import Queue
+from ripieno.orchestrator.runs.client.errors import Refused
 from ripieno.orchestrator.spec.shared_sections import Section
 
 Count = Annotated[int, Field(ge=0, le=1_000_000)]

@@ -11,9 +11,8 @@ from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from ripieno.behaviors import BEHAVIOR
+from ripieno._shared.behaviors import BEHAVIOR
 from ripieno.cluster.text_sanitizing import sanitize_text
-from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller.autoscaling import add_future_pools, get_max_capacity
 from ripieno.orchestrator.controller.node_pools import (
     describe_pool,
@@ -25,11 +24,17 @@ from ripieno.orchestrator.controller.resource_request import RunResources
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.usage_and_quotas import Limits, explain_excess
+from ripieno.orchestrator.engine.storage.run_folder import (
+    RESERVED_NAMES,
+    RUN_NAME_PATTERN,
+    STAGE_NAME_PATTERN,
+    RunFolder,
+)
 from ripieno.orchestrator.errors import RunExists
+from ripieno.orchestrator.runs.client.errors import Refused
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
 from ripieno.orchestrator.spec.shared_sections import Schedule
-from ripieno.orchestrator.storage.run_folder import RESERVED_NAMES, RUN_NAME_PATTERN, STAGE_NAME_PATTERN, RunFolder
 
 SPEC_BYTES = 1 << 20
 SQLITE = "sqlite:///"

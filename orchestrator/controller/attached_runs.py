@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from ripieno.cluster.launchers.node_grant import Grant
-from ripieno.orchestrator.client.run_status import DesiredState, Status
 from ripieno.orchestrator.controller.engine_processes import EngineExit, Process
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
+from ripieno.orchestrator.runs.client.run_status import DesiredState, Status
 
 SILENCE_S = 60.0
 SILENT = f"the script that executes the run has not responded for {SILENCE_S:g} s"

@@ -14,8 +14,6 @@ from msgspec import structs
 from ripieno.cluster.launchers import ResourceRequest
 from ripieno.cluster.launchers.node_grant import Grant, encode_grant
 from ripieno.cluster.text_sanitizing import sanitize_text
-from ripieno.orchestrator.client.errors import Refused
-from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredState, Status
 from ripieno.orchestrator.controller.admission_control import parse_submitted_spec
 from ripieno.orchestrator.controller.attached_runs import SILENT
 from ripieno.orchestrator.controller.auth import Caller, Role
@@ -27,9 +25,11 @@ from ripieno.orchestrator.controller.run_queue import Attachment, Entry
 from ripieno.orchestrator.controller.run_submission import lock_name
 from ripieno.orchestrator.controller.script_loans import Division, divide_run
 from ripieno.orchestrator.controller.submission_service import SubmissionService
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
+from ripieno.orchestrator.runs.client.errors import Refused
+from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES, DesiredState, Status
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from ripieno.protos import controller_pb2 as pb
 
 NO_NODES = Grant(0, ResourceRequest(), ())

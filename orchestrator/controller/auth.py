@@ -29,10 +29,10 @@ from sqlalchemy import (
 from ripieno.cluster.certificates.public_key_pinning import remove_expiry
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
 from ripieno.cluster.worker_connections.self_signed_certificate import make_certificate
-from ripieno.orchestrator.client.admin_calls import AuditEntry
-from ripieno.orchestrator.client.grpc_connection import SERVER_NAME
 from ripieno.orchestrator.controller.database import SafeString, lock_for_setup
 from ripieno.orchestrator.controller.run_queue import Queue
+from ripieno.orchestrator.runs.client.admin_calls import AuditEntry
+from ripieno.orchestrator.runs.client.grpc_connection import SERVER_NAME
 
 CACHE_S = 10.0
 """Time for which a token is not looked up again. A revocation through this controller takes effect at once."""

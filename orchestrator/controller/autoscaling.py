@@ -10,7 +10,6 @@ from ripieno.cluster.launchers import ResourceRequest
 from ripieno.cluster.launchers.node_labels import NODE_ID, exclude_values
 from ripieno.cluster.launchers.ray_demand import Gangs
 from ripieno.cluster.launchers.ray_reservations_and_actors import Outlook
-from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.node_pools import count_pools, get_resource_kind, match_pools, parse_pool_labels
 from ripieno.orchestrator.controller.resource_request import RunResources
@@ -18,7 +17,8 @@ from ripieno.orchestrator.controller.run_accounting import count_allocated
 from ripieno.orchestrator.controller.run_profiles import get_profile
 from ripieno.orchestrator.controller.run_queue import Entry, has_allocation
 from ripieno.orchestrator.controller.usage_and_quotas import Limits
-from ripieno.orchestrator.workers.worker_scaling import MIN_PENDING
+from ripieno.orchestrator.runs.client.run_status import Status
+from ripieno.orchestrator.runtime.workers.worker_scaling import MIN_PENDING
 
 UNLIMITED = {"CPU": 1_000_000, "GPU": 1_000_000}
 """The limits of a cluster whose autoscaler alone decides which nodes it adds, and how many."""

@@ -7,12 +7,12 @@ from functools import cache
 
 from msgspec import structs
 
-from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_transitions import RunTransitions
 from ripieno.orchestrator.controller.waiting_reasons import format_names
-from ripieno.orchestrator.replay.parent_runs import explain_unfinished
-from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.runs.client.run_status import Status
+from ripieno.orchestrator.runs.replay.parent_runs import explain_unfinished
 
 HALTED = {Status.FAILED: "failed", Status.CANCELLED: "was cancelled", Status.PAUSED: "is paused"}
 """Descriptions of the statuses that only a user can end."""

@@ -12,12 +12,12 @@ from typing import NamedTuple
 
 import structlog
 
+from ripieno._shared.machine_size import measure_machine
 from ripieno.cluster.gpu_count_and_ip import count_local_gpus
 from ripieno.cluster.launchers import ClusterError, ResourceRequest, read_cluster
 from ripieno.cluster.launchers.cluster_state import NodeState
 from ripieno.cluster.launchers.launcher_interface import GB
 from ripieno.cluster.launchers.node_liveness import Node, is_node_reachable, is_port_closed
-from ripieno.machine_size import measure_machine
 from ripieno.orchestrator.controller.autoscaling import UNLIMITED
 from ripieno.orchestrator.controller.node_pools import count_pools, get_resource_kind
 from ripieno.orchestrator.controller.run_queue import Entry, has_allocation

@@ -13,8 +13,8 @@ from ripieno.orchestrator.controller.node_table import NodeRecord
 from ripieno.orchestrator.controller.resource_request import count_whole
 from ripieno.orchestrator.controller.run_accounting import count_allocated
 from ripieno.orchestrator.controller.run_queue import Entry
+from ripieno.orchestrator.controller.scheduling.fair_share import compute_fair_shares
 from ripieno.orchestrator.controller.usage_and_quotas import Limits
-from ripieno.orchestrator.scheduling.fair_share import compute_fair_shares
 from ripieno.protos import controller_pb2 as pb
 
 MAX_WAITING = 50

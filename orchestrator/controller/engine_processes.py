@@ -22,8 +22,6 @@ from ripieno.cluster.launchers import RayJobs
 from ripieno.cluster.launchers.node_grant import GRANT_VARIABLE, Grant, encode_grant
 from ripieno.cluster.launchers.ray_reservations_and_actors import OWNER_VARIABLE
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE, SUBMITTED_VARIABLE
-from ripieno.orchestrator.client.credentials_file import FILE
-from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.node_pools import make_label_selector, parse_host_labels
 from ripieno.orchestrator.controller.run_accounting import build_usage_tags
@@ -35,29 +33,31 @@ from ripieno.orchestrator.controller.run_submission import (
     prepare_code,
     release_code,
 )
+from ripieno.orchestrator.engine.storage.code_copies import find_latest_version
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.run_lookup import list_run_folders
+from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, write_durably
+from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.errors import JournalDamaged
-from ripieno.orchestrator.replay.run_status import find_engine, is_held_elsewhere
-from ripieno.orchestrator.spec.stored_spec_loading import upgrade
-from ripieno.orchestrator.storage.code_copies import find_latest_version
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.storage.run_lookup import list_run_folders
-from ripieno.orchestrator.storage.safe_file_writes import private_files, write_durably
-from ripieno.orchestrator.storage.uris import redact_credentials
-from ripieno.orchestrator.summary.model_hash_verification import read_end_record
-from ripieno.orchestrator.summary.run_outcome_file import load_outcome
-from ripieno.orchestrator.tracking.params_and_tags import encode_queue_tags
-from ripieno.orchestrator.workers.controller_fork_server import NAME_VARIABLE
-from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
-from ripieno.orchestrator.workers.ray_prestart import WORKER_MODULES as WORKERS
-from ripieno.orchestrator.workers.ray_prestart import build_base_environment
-from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE
-from ripieno.orchestrator.workers.start_report import (
+from ripieno.orchestrator.runs.client.credentials_file import FILE
+from ripieno.orchestrator.runs.client.run_status import Status
+from ripieno.orchestrator.runs.replay.run_status import find_engine, is_held_elsewhere
+from ripieno.orchestrator.runtime.summary.model_hash_verification import read_end_record
+from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.runtime.workers.controller_fork_server import NAME_VARIABLE
+from ripieno.orchestrator.runtime.workers.python_hash_seed import get_hash_seed
+from ripieno.orchestrator.runtime.workers.ray_prestart import WORKER_MODULES as WORKERS
+from ripieno.orchestrator.runtime.workers.ray_prestart import build_base_environment
+from ripieno.orchestrator.runtime.workers.resource_reservations import NODES_VARIABLE
+from ripieno.orchestrator.runtime.workers.start_report import (
     BEGUN,
     StartReport,
     load_start_report,
     locate_start_report,
     save_start_report,
 )
+from ripieno.orchestrator.spec.stored_spec_loading import upgrade
+from ripieno.orchestrator.tracking.params_and_tags import encode_queue_tags
 
 STARTED_S = 0.02  # tolerance when comparing process creation times
 
@@ -66,12 +66,12 @@ ENTRY = "ripieno.orchestrator.cli.forkserver_entry_point:command"
 MODULES = (
     *WORKERS,
     "ripieno.orchestrator.cli.foreground_run",
-    "ripieno.orchestrator.preflight.dry_run",
-    "ripieno.orchestrator.preflight.locate_spec",
-    "ripieno.orchestrator.preflight.source_run_code",
-    "ripieno.orchestrator.running.start_and_resume",
-    "ripieno.orchestrator.workers.in_process_task_loading",
-    "ripieno.orchestrator.html_report",
+    "ripieno.orchestrator.runs.preflight.dry_run",
+    "ripieno.orchestrator.runs.preflight.locate_spec",
+    "ripieno.orchestrator.runs.preflight.source_run_code",
+    "ripieno.orchestrator.runs.lifecycle.start_and_resume",
+    "ripieno.orchestrator.runtime.workers.in_process_task_loading",
+    "ripieno.orchestrator.runs.html_report",
     "ripieno.orchestrator.tracking.model_upload",
     "ripieno.orchestrator.tracking.code_upload",
     "ripieno.orchestrator.tracking.dataset_description",

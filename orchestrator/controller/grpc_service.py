@@ -19,10 +19,6 @@ from ripieno.cluster.certificates.public_key_pinning import issue_pinned_server
 from ripieno.cluster.gpu_count_and_ip import get_host_address
 from ripieno.cluster.launchers.node_grant import encode_grant
 from ripieno.cluster.text_sanitizing import sanitize_text
-from ripieno.orchestrator.client.credentials_file import Access
-from ripieno.orchestrator.client.errors import Refused
-from ripieno.orchestrator.client.grpc_connection import SERVER_NAME
-from ripieno.orchestrator.client.run_status import DesiredState, Status
 from ripieno.orchestrator.controller.admin_service import AdminService
 from ripieno.orchestrator.controller.admission_control import (
     AdmissionRules,
@@ -46,11 +42,15 @@ from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, r
 from ripieno.orchestrator.controller.run_descriptions import RunDescriber
 from ripieno.orchestrator.controller.run_queue import Entry, Queue, has_allocation
 from ripieno.orchestrator.controller.run_submission import copy_submitted_code, lock_name
+from ripieno.orchestrator.controller.scheduling.speedup_model import predict_speeds
 from ripieno.orchestrator.controller.scheduling_policy_inputs import list_worker_counts
 from ripieno.orchestrator.controller.submission_service import require_own_engine
 from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES, Packages
-from ripieno.orchestrator.progress import Frame
-from ripieno.orchestrator.scheduling.speedup_model import predict_speeds
+from ripieno.orchestrator.runs.client.credentials_file import Access
+from ripieno.orchestrator.runs.client.errors import Refused
+from ripieno.orchestrator.runs.client.grpc_connection import SERVER_NAME
+from ripieno.orchestrator.runs.client.run_status import DesiredState, Status
+from ripieno.orchestrator.runs.terminal import Frame
 from ripieno.protos import controller_pb2 as pb
 from ripieno.protos.controller_pb2_grpc import add_ControllerServicer_to_server
 

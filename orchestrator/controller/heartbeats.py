@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from ripieno.cluster.launchers.node_grant import Grant
 from ripieno.orchestrator.controller.run_queue import Entry
-from ripieno.orchestrator.scheduling.speedup_model import ThroughputMeter, add_expected_rate
+from ripieno.orchestrator.controller.scheduling.speedup_model import ThroughputMeter, add_expected_rate
 from ripieno.protos import controller_pb2 as pb
 
 MAX_REPORTS = 10_000

@@ -12,7 +12,6 @@ from typing import NoReturn
 
 import structlog
 
-from ripieno.orchestrator.client.credentials_file import FILE
 from ripieno.orchestrator.controller import prometheus_metrics
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
@@ -23,6 +22,7 @@ from ripieno.orchestrator.controller.run_deletion import PackageSweep, Retention
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import Controller
 from ripieno.orchestrator.controller.webhooks import deliver_notifications
+from ripieno.orchestrator.runs.client.credentials_file import FILE
 
 RECONCILE_S = 0.5
 SLEEP_FACTOR, MAX_SLEEP_S = 3.0, 5.0

@@ -12,7 +12,7 @@ import structlog
 from ripieno.cluster.check_processes import CheckResult
 from ripieno.cluster.launchers.node_check import CheckRequest, NodeReport
 from ripieno.orchestrator.controller.node_table import NodeRecord
-from ripieno.orchestrator.scheduling.node_health import COMMAND_CHECK, GPU_PROBE, Health
+from ripieno.orchestrator.controller.scheduling.node_health import COMMAND_CHECK, GPU_PROBE, Health
 
 PAUSE_S = 10.0
 """The least time between the end of a check and the next check of a node that is in service."""

@@ -20,9 +20,8 @@ from ripieno.orchestrator.controller.node_check_scheduling import NodeChecks, St
 from ripieno.orchestrator.controller.node_pools import HOST_LABEL, RAY_LABEL_PREFIX, get_node_pool
 from ripieno.orchestrator.controller.node_table import NodeRecord, NodeStatus, load_nodes, load_orders, save_nodes
 from ripieno.orchestrator.controller.run_queue import Queue
-from ripieno.orchestrator.controller.webhooks import build_node_notifications
-from ripieno.orchestrator.scheduling import node_health
-from ripieno.orchestrator.scheduling.node_health import (
+from ripieno.orchestrator.controller.scheduling import node_health
+from ripieno.orchestrator.controller.scheduling.node_health import (
     DAY_S,
     GPU_PROBE,
     MAX_CORDONED,
@@ -31,6 +30,7 @@ from ripieno.orchestrator.scheduling.node_health import (
     FaultKind,
     Health,
 )
+from ripieno.orchestrator.controller.webhooks import build_node_notifications
 from ripieno.protos import controller_pb2 as pb
 
 SPEED_WEIGHT = 0.5

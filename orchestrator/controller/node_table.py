@@ -16,7 +16,7 @@ from ripieno.cluster.launchers import ResourceRequest
 from ripieno.cluster.launchers.cluster_state import NodeState
 from ripieno.orchestrator.controller.database import SafeString
 from ripieno.orchestrator.controller.run_queue import Queue
-from ripieno.orchestrator.scheduling.node_health import Health, Order
+from ripieno.orchestrator.controller.scheduling.node_health import Health, Order
 
 SLOW_SPEED = 0.75
 """A node below this fraction of the typical speed is used last."""

@@ -13,7 +13,7 @@ from pathlib import Path
 from threading import Lock, Semaphore, Timer
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
-from ripieno.orchestrator.client.credentials_file import VARIABLE
+from ripieno.orchestrator.runs.client.credentials_file import VARIABLE
 
 PROGRAM = "ripieno.orchestrator.cli.web_ui_pages"
 MAX_REQUESTS = 4

@@ -9,7 +9,6 @@ from math import ceil
 from msgspec import structs
 
 from ripieno.cluster.launchers import ResourceRequest
-from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.node_monitor import NodeMonitor
 from ripieno.orchestrator.controller.node_pools import get_node_pool
@@ -18,10 +17,11 @@ from ripieno.orchestrator.controller.run_profiles import get_profile
 from ripieno.orchestrator.controller.run_queue import Entry, Placement
 from ripieno.orchestrator.controller.run_shapes import make_local_shape, make_shape
 from ripieno.orchestrator.controller.run_transitions import RunTransitions
+from ripieno.orchestrator.controller.scheduling.cluster_model import UNITS, Node, Shape, Slot, Slots, to_units
+from ripieno.orchestrator.controller.scheduling.draft_plan import order_like, subtract_slots
+from ripieno.orchestrator.controller.scheduling.free_resources import FreeNode, FreeResources
 from ripieno.orchestrator.controller.scheduling_policy_inputs import list_worker_counts
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Node, Shape, Slot, Slots, to_units
-from ripieno.orchestrator.scheduling.draft_plan import order_like, subtract_slots
-from ripieno.orchestrator.scheduling.free_resources import FreeNode, FreeResources
+from ripieno.orchestrator.runs.client.run_status import Status
 from ripieno.protos import controller_pb2 as pb
 
 SETTLE_S = 5.0

@@ -7,15 +7,15 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import structs
 
-from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.node_pools import get_resource_kind
 from ripieno.orchestrator.controller.placement_tracking import subtract_placements
 from ripieno.orchestrator.controller.run_planning import Schedule
 from ripieno.orchestrator.controller.run_queue import NO_PLACEMENT, Entry, Placement
 from ripieno.orchestrator.controller.run_transitions import RunTransitions, get_restart_time_s
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Run, Slots
-from ripieno.orchestrator.scheduling.draft_plan import subtract_slots
-from ripieno.orchestrator.scheduling.free_resources import FreeResources
+from ripieno.orchestrator.controller.scheduling.cluster_model import UNITS, Run, Slots
+from ripieno.orchestrator.controller.scheduling.draft_plan import subtract_slots
+from ripieno.orchestrator.controller.scheduling.free_resources import FreeResources
+from ripieno.orchestrator.runs.client.run_status import Status
 
 
 class PlanExecution:

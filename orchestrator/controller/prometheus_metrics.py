@@ -11,11 +11,11 @@ from prometheus_client import REGISTRY, Counter, Gauge, Histogram
 from prometheus_client.metrics_core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
 from ripieno.orchestrator.controller.node_table import NodeStatus
 from ripieno.orchestrator.controller.run_accounting import count_allocated
 from ripieno.orchestrator.controller.run_queue import Entry
-from ripieno.orchestrator.progress import Frame
+from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES, Status
+from ripieno.orchestrator.runs.terminal import Frame
 from ripieno.protos import controller_pb2 as pb
 
 SECONDS = (1, 5, 15, 60, 300, 900, 3600, 4 * 3600, 24 * 3600)

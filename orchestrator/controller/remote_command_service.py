@@ -21,15 +21,15 @@ from typing import NamedTuple
 import grpc
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
-from ripieno.orchestrator.client.credentials_file import VARIABLE
-from ripieno.orchestrator.client.errors import NotSubmitted, Refused
 from ripieno.orchestrator.controller.auth import Caller, Role
 from ripieno.orchestrator.controller.rpc_authorization import GuardedService, require_role
 from ripieno.orchestrator.controller.run_queue import Entry
 from ripieno.orchestrator.controller.run_submission import make_secrets_environment
-from ripieno.orchestrator.replay.artifact_download import is_mlflow_reference
-from ripieno.orchestrator.storage.run_folder import STAGE_NAME_PATTERN, RunFolder
-from ripieno.orchestrator.storage.run_lookup import DEFAULT_STATE, LAST, NoSuchRun, find_run
+from ripieno.orchestrator.engine.storage.run_folder import STAGE_NAME_PATTERN, RunFolder
+from ripieno.orchestrator.engine.storage.run_lookup import DEFAULT_STATE, LAST, NoSuchRun, find_run
+from ripieno.orchestrator.runs.client.credentials_file import VARIABLE
+from ripieno.orchestrator.runs.client.errors import NotSubmitted, Refused
+from ripieno.orchestrator.runs.replay.artifact_download import is_mlflow_reference
 from ripieno.protos import controller_pb2 as pb
 
 OUTPUT = "ripieno-command-output"

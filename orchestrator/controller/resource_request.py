@@ -45,7 +45,9 @@ def compute_run_resources(spec: Spec) -> RunResources:
     A chain requests what its largest stage starts with, and is not elastic. A strict_pack run counts as a single
     worker.
     """
-    from ripieno.orchestrator.verbs.registry import build_profile  # slow, and programs that only read a queue need none
+    from ripieno.orchestrator.runs.verb_registry import (
+        build_profile,  # slow, and programs that only read a queue need none
+    )
 
     stages = build_profile(spec).stages
     first = stages[0]

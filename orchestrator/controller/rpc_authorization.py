@@ -16,15 +16,15 @@ import grpc
 import structlog
 
 from ripieno.cluster.text_sanitizing import sanitize_text
-from ripieno.orchestrator.client.errors import NotSubmitted, Refused
-from ripieno.orchestrator.client.grpc_connection import PROTOCOL, PROTOCOL_KEY, RATE_LIMIT_KEY, USER
-from ripieno.orchestrator.client.run_status import Status
-from ripieno.orchestrator.client.script_access import TOKEN_PREFIX, make_script_token
 from ripieno.orchestrator.controller.auth import Caller, Role, UserStore
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.errors import BadInput, RipienoError
+from ripieno.orchestrator.runs.client.errors import NotSubmitted, Refused
+from ripieno.orchestrator.runs.client.grpc_connection import PROTOCOL, PROTOCOL_KEY, RATE_LIMIT_KEY, USER
+from ripieno.orchestrator.runs.client.run_status import Status
+from ripieno.orchestrator.runs.client.script_access import TOKEN_PREFIX, make_script_token
 from ripieno.protos.controller_pb2_grpc import ControllerServicer
 
 MAX_SHOWN_CHARS = 1000  # characters of untrusted input quoted in a message

@@ -9,16 +9,16 @@ from math import inf
 
 from msgspec import structs
 
-from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.heartbeats import HeartbeatState
 from ripieno.orchestrator.controller.node_pools import get_resource_kind
 from ripieno.orchestrator.controller.run_profiles import get_profile
 from ripieno.orchestrator.controller.run_queue import Entry, Ledger, has_allocation
-from ripieno.orchestrator.scheduling import LONG_GPU_S
-from ripieno.orchestrator.scheduling.cluster_model import Plan, Run
-from ripieno.orchestrator.scheduling.loss_budget import StopCost
+from ripieno.orchestrator.controller.scheduling import LONG_GPU_S
+from ripieno.orchestrator.controller.scheduling.cluster_model import Plan, Run
+from ripieno.orchestrator.controller.scheduling.loss_budget import StopCost
+from ripieno.orchestrator.runs.client.run_status import Status
+from ripieno.orchestrator.runtime.verb.run_profile import RunProfile
 from ripieno.orchestrator.tracking.params_and_tags import make_usage_tags
-from ripieno.orchestrator.verbs.common.run_profile import RunProfile
 
 DOUBT_S = 60.0
 DOUBT_GROWTH = 1.5

@@ -9,8 +9,6 @@ from pathlib import Path
 
 import structlog
 
-from ripieno.orchestrator.client.credentials_file import FILE
-from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
 from ripieno.orchestrator.controller.admin_settings import TeamPolicy, load_setting
 from ripieno.orchestrator.controller.auth import UserStore
 from ripieno.orchestrator.controller.engine_processes import (
@@ -26,9 +24,13 @@ from ripieno.orchestrator.controller.run_submission import (
     get_submitted_code,
 )
 from ripieno.orchestrator.controller.uploaded_code_store import NAME, PACKAGES, Packages
+from ripieno.orchestrator.engine.storage.private_working_directory import UNPACKED, PrivateDirectory
+from ripieno.orchestrator.engine.storage.run_index import INDEX_FILE
 from ripieno.orchestrator.errors import RipienoError
-from ripieno.orchestrator.replay.stored_run_reader import read_run
-from ripieno.orchestrator.run_deletion import (
+from ripieno.orchestrator.runs.client.credentials_file import FILE
+from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES
+from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+from ripieno.orchestrator.runs.run_deletion import (
     KnownRun,
     RunGraph,
     Submissions,
@@ -36,8 +38,6 @@ from ripieno.orchestrator.run_deletion import (
     find_obstacles,
     move_to_trash,
 )
-from ripieno.orchestrator.storage.private_working_directory import UNPACKED, PrivateDirectory
-from ripieno.orchestrator.storage.run_index import INDEX_FILE
 
 DAY_S = 24 * 3600.0
 SWEEP_S = 3600.0

@@ -10,7 +10,6 @@ from pathlib import Path
 import msgspec
 
 from ripieno.cluster.text_sanitizing import sanitize_text
-from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
 from ripieno.orchestrator.controller.attached_runs import is_self_sufficient
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.node_pools import get_resource_kind
@@ -18,8 +17,9 @@ from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS
 from ripieno.orchestrator.controller.run_accounting import count_used, estimate_stop_cost
 from ripieno.orchestrator.controller.run_profiles import get_profile
 from ripieno.orchestrator.controller.run_queue import Entry, has_allocation
-from ripieno.orchestrator.storage.uris import redact_spec
-from ripieno.orchestrator.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.engine.storage.uris import redact_spec
+from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES, Status
+from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.text_formatting import format_task
 from ripieno.protos import controller_pb2 as pb
 

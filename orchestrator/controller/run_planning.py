@@ -9,7 +9,6 @@ from typing import NamedTuple
 from msgspec import structs
 
 from ripieno.cluster.launchers import matches_labels
-from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller import prometheus_metrics
 from ripieno.orchestrator.controller.heartbeats import Heartbeats, HeartbeatState
 from ripieno.orchestrator.controller.node_monitor import NodeMonitor
@@ -18,17 +17,27 @@ from ripieno.orchestrator.controller.placement_tracking import PlacementTracker,
 from ripieno.orchestrator.controller.run_profiles import get_profile
 from ripieno.orchestrator.controller.run_queue import Entry, Queue, holds_place
 from ripieno.orchestrator.controller.run_shapes import count_fewest_workers, make_local_shape, make_shape
+from ripieno.orchestrator.controller.scheduling import Job, Policy, State, apply_quotas, decide, sort_by_precedence
+from ripieno.orchestrator.controller.scheduling.cluster_model import (
+    UNITS,
+    Cluster,
+    Node,
+    Plan,
+    Run,
+    Shape,
+    Slots,
+    has_aggregator,
+)
+from ripieno.orchestrator.controller.scheduling.draft_plan import subtract_slots
+from ripieno.orchestrator.controller.scheduling.free_resources import FreeResources
+from ripieno.orchestrator.controller.scheduling.loss_budget import LOSES_EVERYTHING, LOSES_NOTHING
+from ripieno.orchestrator.controller.scheduling.pool_scheduling import make_jobs
+from ripieno.orchestrator.controller.scheduling.recent_usage import RecentUsage
 from ripieno.orchestrator.controller.scheduling_log import DecisionLog
 from ripieno.orchestrator.controller.scheduling_policy_inputs import make_run
 from ripieno.orchestrator.controller.usable_nodes import list_usable_nodes, subtract_local_cpus
 from ripieno.orchestrator.controller.usage_and_quotas import MONTH_S, Limits, load_recent_usage, sum_usage_h
-from ripieno.orchestrator.scheduling import Job, Policy, State, apply_quotas, decide, sort_by_precedence
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Node, Plan, Run, Shape, Slots, has_aggregator
-from ripieno.orchestrator.scheduling.draft_plan import subtract_slots
-from ripieno.orchestrator.scheduling.free_resources import FreeResources
-from ripieno.orchestrator.scheduling.loss_budget import LOSES_EVERYTHING, LOSES_NOTHING
-from ripieno.orchestrator.scheduling.pool_scheduling import make_jobs
-from ripieno.orchestrator.scheduling.recent_usage import RecentUsage
+from ripieno.orchestrator.runs.client.run_status import Status
 
 CYCLE_S = 60.0
 """Interval at which the policy decides again without an event, since run speeds and remaining work change."""

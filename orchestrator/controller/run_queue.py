@@ -40,13 +40,13 @@ from sqlalchemy import update as change
 from sqlalchemy.exc import DatabaseError, DBAPIError, IntegrityError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
-from ripieno.orchestrator.client.credentials_file import FOLDER
-from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredState, Status
 from ripieno.orchestrator.controller.database import QueueUnusable, SafeString, connect, upgrade
 from ripieno.orchestrator.controller.resource_request import RunResources, count_whole
+from ripieno.orchestrator.controller.scheduling.cluster_model import Shape, Slots
+from ripieno.orchestrator.engine.storage.safe_file_writes import private_files
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.scheduling.cluster_model import Shape, Slots
-from ripieno.orchestrator.storage.safe_file_writes import private_files
+from ripieno.orchestrator.runs.client.credentials_file import FOLDER
+from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES, DesiredState, Status
 
 Amount = Annotated[float, msgspec.Meta(ge=0, le=1e15)]
 Count = Annotated[int, msgspec.Meta(ge=0)]

@@ -7,7 +7,6 @@ from dataclasses import replace
 from math import inf
 
 from ripieno.cluster.launchers.ray_reservations_and_actors import describe_bundles
-from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
 from ripieno.orchestrator.controller import prometheus_metrics
 from ripieno.orchestrator.controller.admin_settings import Maintenance, TeamPolicy, load_setting
 from ripieno.orchestrator.controller.attached_runs import is_self_sufficient, needs_slots
@@ -35,6 +34,9 @@ from ripieno.orchestrator.controller.run_accounting import build_usage_tags
 from ripieno.orchestrator.controller.run_planning import Planner, Schedule
 from ripieno.orchestrator.controller.run_queue import Entry, Queue, has_allocation
 from ripieno.orchestrator.controller.run_transitions import RunTransitions, get_restart_time_s
+from ripieno.orchestrator.controller.scheduling import Policy
+from ripieno.orchestrator.controller.scheduling.cluster_model import UNITS
+from ripieno.orchestrator.controller.scheduling.free_resources import FreeResources
 from ripieno.orchestrator.controller.usage_and_quotas import (
     NO_LIMITS,
     Limits,
@@ -42,9 +44,7 @@ from ripieno.orchestrator.controller.usage_and_quotas import (
     record_idle_gpus,
 )
 from ripieno.orchestrator.controller.waiting_reasons import PoolSummary, explain_wait
-from ripieno.orchestrator.scheduling import Policy
-from ripieno.orchestrator.scheduling.cluster_model import UNITS
-from ripieno.orchestrator.scheduling.free_resources import FreeResources
+from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES, Status
 from ripieno.protos import controller_pb2 as pb
 
 INACTIVE_STATUSES = (*FINISHED_STATUSES, Status.PAUSED)

@@ -8,8 +8,8 @@ from math import ceil
 from ripieno.orchestrator.controller.node_pools import get_resource_kind
 from ripieno.orchestrator.controller.run_profiles import get_profile
 from ripieno.orchestrator.controller.run_queue import Entry
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Shape, to_units
-from ripieno.orchestrator.verbs.common.run_profile import Processes
+from ripieno.orchestrator.controller.scheduling.cluster_model import UNITS, Shape, to_units
+from ripieno.orchestrator.runtime.verb.run_profile import Processes
 
 
 def count_fewest_workers(entry: Entry) -> int:

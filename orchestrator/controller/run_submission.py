@@ -15,19 +15,19 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ripieno.orchestrator.client.errors import Refused
-from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.resource_request import RunResources
 from ripieno.orchestrator.controller.run_queue import Entry, NameTaken, Queue, is_same_spec
 from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES
-from ripieno.orchestrator.environment.secrets import SECRETS_FILE_ENV
-from ripieno.orchestrator.replay.stored_run_reader import Resubmission
-from ripieno.orchestrator.storage.code_copies import CodeCopy, add_version, copy_folders
-from ripieno.orchestrator.storage.git_status import COMMIT_ENV
-from ripieno.orchestrator.storage.private_working_directory import UNPACKED, PrivateDirectory
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.storage.safe_file_writes import private_files, write_durably
-from ripieno.orchestrator.user_code.import_path import list_code_folders, list_user_folders
+from ripieno.orchestrator.engine.storage.code_copies import CodeCopy, add_version, copy_folders
+from ripieno.orchestrator.engine.storage.git_status import COMMIT_ENV
+from ripieno.orchestrator.engine.storage.private_working_directory import UNPACKED, PrivateDirectory
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, write_durably
+from ripieno.orchestrator.runs.client.errors import Refused
+from ripieno.orchestrator.runs.client.run_status import Status
+from ripieno.orchestrator.runs.replay.stored_run_reader import Resubmission
+from ripieno.orchestrator.runtime.environment.secrets import SECRETS_FILE_ENV
+from ripieno.orchestrator.runtime.user_code.import_path import list_code_folders, list_user_folders
 
 MAX_FILES_SHOWN = 3
 FROM_SPEC = ("account", "priority", "preemptible", "retries", *RunResources._fields)

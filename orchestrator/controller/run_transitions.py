@@ -11,7 +11,6 @@ from msgspec import structs
 from ripieno.cluster.launchers import ResourceRequest
 from ripieno.cluster.launchers.node_grant import Grant
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
-from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredState, Status
 from ripieno.orchestrator.controller import prometheus_metrics
 from ripieno.orchestrator.controller.attached_runs import AttachedEngines, find_end, needs_slots
 from ripieno.orchestrator.controller.database import QueueUnusable
@@ -30,16 +29,17 @@ from ripieno.orchestrator.controller.run_accounting import (
 )
 from ripieno.orchestrator.controller.run_queue import NO_PLACEMENT, Entry, Placement, Queue, has_allocation
 from ripieno.orchestrator.controller.run_submission import lock_name
+from ripieno.orchestrator.controller.scheduling.cluster_model import UNITS, Plan, Run
 from ripieno.orchestrator.controller.usage_and_quotas import (
     Limits,
     build_loss_record,
     build_usage_record,
 )
 from ripieno.orchestrator.controller.webhooks import build_notifications
-from ripieno.orchestrator.replay.run_status import record_queue_status
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Plan, Run
-from ripieno.orchestrator.summary.registration_outcome import NOT_REGISTERED
-from ripieno.orchestrator.workers.start_report import StartReport
+from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES, DesiredState, Status
+from ripieno.orchestrator.runs.replay.run_status import record_queue_status
+from ripieno.orchestrator.runtime.summary.registration_outcome import NOT_REGISTERED
+from ripieno.orchestrator.runtime.workers.start_report import StartReport
 
 RESTART_DELAY_S = 5.0
 """Delay before restarting a run whose engine died. It doubles with each consecutive death."""

@@ -12,10 +12,10 @@ from zlib import compress, decompress
 import msgspec
 from sqlalchemy import Column, Double, Integer, LargeBinary, MetaData, String, Table, delete, func, insert, select
 
-from ripieno.orchestrator.compat.earlier_scheduling import decide_without_budgets, make_earlier_policy
 from ripieno.orchestrator.controller.run_queue import Queue
-from ripieno.orchestrator.scheduling import POLICIES, Gpus, Policy, State, decide
-from ripieno.orchestrator.scheduling.cluster_model import Cluster, Plan, Reservation, Slots, Turn
+from ripieno.orchestrator.controller.scheduling import POLICIES, Gpus, Policy, State, decide
+from ripieno.orchestrator.controller.scheduling.cluster_model import Cluster, Plan, Reservation, Slots, Turn
+from ripieno.orchestrator.controller.scheduling.earlier_scheduling import decide_without_budgets, make_earlier_policy
 
 MAX_DECISIONS = 10_000
 """Number of decisions retained. One with a hundred runs takes about 3 kB."""

@@ -5,14 +5,14 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 
-from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.heartbeats import HeartbeatState
 from ripieno.orchestrator.controller.run_accounting import count_allocated, count_used, estimate_stop_cost
 from ripieno.orchestrator.controller.run_queue import Entry, has_allocation, holds_place
-from ripieno.orchestrator.scheduling import LONG_GPU_S
-from ripieno.orchestrator.scheduling.cluster_model import Run, Shape
-from ripieno.orchestrator.scheduling.speedup_model import predict_speeds
-from ripieno.orchestrator.verbs.common.run_profile import RunProfile
+from ripieno.orchestrator.controller.scheduling import LONG_GPU_S
+from ripieno.orchestrator.controller.scheduling.cluster_model import Run, Shape
+from ripieno.orchestrator.controller.scheduling.speedup_model import predict_speeds
+from ripieno.orchestrator.runs.client.run_status import Status
+from ripieno.orchestrator.runtime.verb.run_profile import RunProfile
 
 UNKNOWN_LEFT_S = 86_400.0
 """An elastic run that cannot tell how much work is left is assumed to need this much longer at its smallest size."""

@@ -7,16 +7,16 @@ from typing import NamedTuple
 
 from ripieno.cluster.launchers import CannotFit, ResourceRequest
 from ripieno.cluster.launchers.capacity_check import require_capacity
-from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.autoscaling import get_max_capacity
 from ripieno.orchestrator.controller.node_pools import get_resource_kind, match_pools, parse_host_labels
 from ripieno.orchestrator.controller.resource_request import RunResources
 from ripieno.orchestrator.controller.run_profiles import get_profile
 from ripieno.orchestrator.controller.run_queue import Entry
+from ripieno.orchestrator.runs.client.errors import Refused
+from ripieno.orchestrator.runtime.workers.resource_reservations import get_worker_resources, list_initial_resources
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import extract_stage
-from ripieno.orchestrator.workers.resource_reservations import get_worker_resources, list_initial_resources
 
 
 class Division(NamedTuple):

@@ -12,7 +12,6 @@ from typing import NamedTuple
 from ripieno.cluster.launchers import RayJobs, get_dashboard_address, use_shared_ray
 from ripieno.cluster.launchers.node_check import NodeCheck
 from ripieno.cluster.launchers.ray_demand import Demand
-from ripieno.orchestrator.client.credentials_file import FOLDER
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.autoscaling import Autoscaling
 from ripieno.orchestrator.controller.cluster_capacity import (
@@ -33,10 +32,11 @@ from ripieno.orchestrator.controller.main_loop import serve
 from ripieno.orchestrator.controller.node_monitor import NodeSettings
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import Controller
+from ripieno.orchestrator.controller.scheduling import POLICIES
+from ripieno.orchestrator.controller.scheduling.node_health import MAX_CORDONED
 from ripieno.orchestrator.controller.usage_and_quotas import Limits
-from ripieno.orchestrator.journal.code_version import hash_sources
-from ripieno.orchestrator.scheduling import POLICIES
-from ripieno.orchestrator.scheduling.node_health import MAX_CORDONED
+from ripieno.orchestrator.engine.journal.code_version import hash_sources
+from ripieno.orchestrator.runs.client.credentials_file import FOLDER
 
 
 class ControllerOptions(NamedTuple):

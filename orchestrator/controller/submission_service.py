@@ -15,8 +15,6 @@ from pathlib import Path
 from msgspec import structs
 
 from ripieno.cluster.text_sanitizing import sanitize_text
-from ripieno.orchestrator.client.errors import Refused
-from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
 from ripieno.orchestrator.controller.admin_settings import TeamPolicy, load_setting
 from ripieno.orchestrator.controller.admission_control import (
     AdmissionRules,
@@ -32,10 +30,12 @@ from ripieno.orchestrator.controller.run_descriptions import RunDescriber
 from ripieno.orchestrator.controller.run_queue import Entry, is_same_spec
 from ripieno.orchestrator.controller.run_submission import Submission, lock_names, plan_changes, read_project, submit
 from ripieno.orchestrator.controller.uploaded_code_store import Packages
-from ripieno.orchestrator.environment.secrets import read_secrets
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.runs.client.errors import Refused
+from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES
+from ripieno.orchestrator.runtime.environment.secrets import read_secrets
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.protos import controller_pb2 as pb
 
 MAX_RUNS = 200

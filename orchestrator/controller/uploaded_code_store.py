@@ -13,10 +13,10 @@ from pathlib import Path
 from threading import RLock
 
 from ripieno.cluster.zip_archives import extract_files
+from ripieno.orchestrator.engine.storage.private_working_directory import ARCHIVE, UNPACKED
+from ripieno.orchestrator.engine.storage.safe_file_writes import private_files
+from ripieno.orchestrator.engine.storage.user_code_archive import MAX_PACKAGE_BYTES
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.storage.private_working_directory import ARCHIVE, UNPACKED
-from ripieno.orchestrator.storage.safe_file_writes import private_files
-from ripieno.orchestrator.storage.user_code_archive import MAX_PACKAGE_BYTES
 
 PACKAGES = "packages"
 """The packages' subfolder of the controller's folder."""

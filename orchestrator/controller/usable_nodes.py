@@ -8,13 +8,13 @@ from collections.abc import Mapping, Sequence
 from msgspec import structs
 
 from ripieno.cluster.launchers import ResourceRequest
-from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.node_monitor import NodeMonitor
 from ripieno.orchestrator.controller.node_table import NodeRecord
 from ripieno.orchestrator.controller.placement_tracking import PlacementTracker, make_node, subtract_placements
 from ripieno.orchestrator.controller.run_queue import Entry, Placement
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Node, Run, to_units
-from ripieno.orchestrator.scheduling.free_resources import FreeResources
+from ripieno.orchestrator.controller.scheduling.cluster_model import UNITS, Node, Run, to_units
+from ripieno.orchestrator.controller.scheduling.free_resources import FreeResources
+from ripieno.orchestrator.runs.client.run_status import Status
 
 RELEASING_RANK = 1
 SUSPECT_RANK = 2

@@ -18,7 +18,7 @@ from ripieno.orchestrator.controller.database import SafeString
 from ripieno.orchestrator.controller.node_pools import KINDS, describe_pool, get_resource_kind
 from ripieno.orchestrator.controller.resource_request import RunResources, count_whole
 from ripieno.orchestrator.controller.run_queue import Entry, Queue, has_allocation
-from ripieno.orchestrator.scheduling.recent_usage import HALF_LIFE_S, RecentUsage
+from ripieno.orchestrator.controller.scheduling.recent_usage import HALF_LIFE_S, RecentUsage
 
 MONTH_S = 30 * 24 * 3600.0
 IDLE_GPU = "idle GPU"

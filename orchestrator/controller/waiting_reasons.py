@@ -9,7 +9,7 @@ from ripieno.cluster.launchers.ray_reservations_and_actors import describe_bundl
 from ripieno.orchestrator.controller.autoscaling import list_bundles
 from ripieno.orchestrator.controller.node_pools import describe_pool
 from ripieno.orchestrator.controller.run_queue import Entry
-from ripieno.orchestrator.scheduling.cluster_model import Plan, Run
+from ripieno.orchestrator.controller.scheduling.cluster_model import Plan, Run
 
 EXACT_POSITIONS = 100
 """Queue positions beyond this are not shown, or every start would rewrite the reason of every waiting run."""

@@ -7,8 +7,8 @@ from typing import Literal
 
 from pydantic import Field
 
-from ripieno.orchestrator.searching.architecture_parameters import searches_training
-from ripieno.orchestrator.searching.space_discretization import Category
+from ripieno.orchestrator.engine.spaces.architecture_parameters import searches_training
+from ripieno.orchestrator.engine.spaces.space_discretization import Category
 from ripieno.orchestrator.spec.quorum_options import Quorum
 from ripieno.orchestrator.spec.shared_sections import Section
 

@@ -8,10 +8,10 @@ from typing import Annotated, Any
 
 from pydantic import BeforeValidator, Field, JsonValue, model_validator
 
+from ripieno._shared.uri_detection import describe_uri
 from ripieno.orchestrator.spec.shared_sections import OneOf, PerWorker, Section
 from ripieno.trainers.distributed.backend_config import list_offloads
 from ripieno.trainers.yaml_reader import UnreadableYaml, load_yaml
-from ripieno.uri_detection import describe_uri
 
 
 class DdpOptions(Section):

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, TypeAlias
 
 from pydantic import BeforeValidator, Field, WithJsonSchema
 
-from ripieno.orchestrator.quorum.quorum_config_requirements import MIN_SITES
+from ripieno.orchestrator.engine.core.quorum_config_requirements import MIN_SITES
 from ripieno.orchestrator.spec.gradient_compression import Compression
 from ripieno.orchestrator.spec.performance_options import read_switch
 from ripieno.orchestrator.spec.quorum_options import Quorum

@@ -12,7 +12,7 @@ from typing import Any
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
-from ripieno.behaviors import BEHAVIOR
+from ripieno._shared.behaviors import BEHAVIOR
 from ripieno.orchestrator.spec.federated_search import SHARED_KEYS
 from ripieno.orchestrator.spec.json_schema_lookup import (
     describe_allowed,

@@ -9,7 +9,7 @@ from typing import Annotated, Any, TypeAlias
 
 from pydantic import Discriminator, Field, JsonValue, Tag, WithJsonSchema, field_validator
 
-from ripieno.orchestrator.searching.merge_search_space import is_range
+from ripieno.orchestrator.engine.spaces.merge_search_space import is_range
 from ripieno.orchestrator.spec.schema_generation import TrainSection
 from ripieno.orchestrator.spec.shared_sections import ByMetric, Optimizer, Section, VerbSection, Workers
 from ripieno.orchestrator.spec.train_section import Schedule

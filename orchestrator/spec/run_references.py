@@ -6,8 +6,8 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
+from ripieno.orchestrator.engine.storage.run_folder import RUN_NAME_PATTERN, STAGE_NAME_PATTERN
 from ripieno.orchestrator.spec.validation_errors import Keys, format_keys
-from ripieno.orchestrator.storage.run_folder import RUN_NAME_PATTERN, STAGE_NAME_PATTERN
 
 REFERENCE = re.compile(rf"(?P<prefix>(run|search|start):)?(?P<run>{RUN_NAME_PATTERN.pattern})(?P<suffix>/top:\d+)?")
 MODEL_KEYS = ("start", "sources", "path", "base", "previous")

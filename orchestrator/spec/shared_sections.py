@@ -18,8 +18,8 @@ from pydantic import (
 )
 from pydantic_core import CoreSchema
 
-from ripieno.orchestrator.searching.trial_score import Mode, infer_direction
-from ripieno.orchestrator.storage.run_folder import RUN_NAME_PATTERN
+from ripieno.orchestrator.engine.spaces.trial_score import Mode, infer_direction
+from ripieno.orchestrator.engine.storage.run_folder import RUN_NAME_PATTERN
 from ripieno.trainers.models.reserved_kwarg_names import FROZEN
 
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from ripieno.behaviors import BEHAVIOR, FIRST_BEHAVIOR
+from ripieno._shared.behaviors import BEHAVIOR, FIRST_BEHAVIOR
 from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import SpecInvalid

@@ -15,8 +15,8 @@ import msgspec
 from pydantic import BeforeValidator, Field, model_validator
 from pydantic.json_schema import SkipJsonSchema
 
-from ripieno import behaviors
-from ripieno.behaviors import BEHAVIOR as BEHAVIOR
+from ripieno._shared import behaviors
+from ripieno._shared.behaviors import BEHAVIOR as BEHAVIOR
 from ripieno.orchestrator.spec.compress_section import Compress
 from ripieno.orchestrator.spec.distributed_backend_options import Trainer, count_ranks
 from ripieno.orchestrator.spec.environment_section import Environment

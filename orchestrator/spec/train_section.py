@@ -7,7 +7,6 @@ from typing import Literal
 
 from pydantic import ConfigDict, Field, JsonValue
 
-from ripieno.orchestrator.quorum import Need
 from ripieno.orchestrator.spec.distributed_backend_options import TRAINER, Trainer
 from ripieno.orchestrator.spec.gradient_compression import Compression
 from ripieno.orchestrator.spec.quorum_options import Quorum
@@ -23,6 +22,7 @@ from ripieno.orchestrator.spec.shared_sections import (
     VerbSection,
     Workers,
 )
+from ripieno.orchestrator.train.backup_workers import Need
 
 MAX_EPOCHS = 1e6
 

@@ -10,6 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from ripieno._shared.uri_detection import describe_uri
 from ripieno.orchestrator.spec.flower_section import build_project_spec, is_project_folder
 from ripieno.orchestrator.spec.validation_errors import (
     Keys,
@@ -23,7 +24,6 @@ from ripieno.orchestrator.spec.validation_errors import (
 from ripieno.orchestrator.spec.wandb_sweep import LOCATIONS, SweepReader, is_sweep
 from ripieno.orchestrator.text_formatting import did_you_mean
 from ripieno.trainers.yaml_reader import UnreadableYaml, parse_yaml, read_text
-from ripieno.uri_detection import describe_uri
 
 MAX_DEPTH = 50
 """Maximum nesting depth of a spec."""

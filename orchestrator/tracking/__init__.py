@@ -1,7 +1,13 @@
 """MLflow tracking. A separate writer process does all logging, so an MLflow failure never affects the run."""
 
-from ripieno.orchestrator.storage.git_status import get_git_commit
-from ripieno.orchestrator.tracking.final_results_payload import ChildRun, FinalRecord, ModelFiles, ParentRun, load_final
+from ripieno.orchestrator.engine.storage.git_status import get_git_commit
+from ripieno.orchestrator.runtime.result_files.final_results_payload import (
+    ChildRun,
+    FinalRecord,
+    ModelFiles,
+    ParentRun,
+    load_final,
+)
 from ripieno.orchestrator.tracking.mlflow_destination import Destination
 from ripieno.orchestrator.tracking.mlflow_tracker import Tracker, TrackingReport
 

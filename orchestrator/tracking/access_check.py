@@ -13,7 +13,7 @@ from mlflow import MlflowClient, set_tracking_uri
 from mlflow.artifacts import list_artifacts
 from mlflow.exceptions import MlflowException
 
-from ripieno.orchestrator.storage.mlflow_uris import DATABRICKS_CATALOG, SQLITE, get_scheme, is_missing_database
+from ripieno.orchestrator.engine.storage.mlflow_uris import DATABRICKS_CATALOG, SQLITE, get_scheme, is_missing_database
 from ripieno.orchestrator.tracking.access_problems import Problem, describe_outage, find_refusal
 from ripieno.orchestrator.tracking.mlflow_preflight import PROXIED, SERVERS
 from ripieno.orchestrator.tracking.mlflow_run import open_experiment

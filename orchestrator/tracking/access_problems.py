@@ -8,8 +8,8 @@ from typing import Literal
 
 import msgspec
 
+from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.tracking.store_schemes import describe_missing_store
 
 SUBMITTED = "For a submitted run, list the variables in environment.secrets"

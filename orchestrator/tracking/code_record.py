@@ -10,15 +10,15 @@ from pathlib import Path
 
 import msgspec
 
+from ripieno._shared.code_importer import SourceFiles
 from ripieno.cluster.zip_archives import read_member
-from ripieno.code_importer import SourceFiles
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.storage.code_copies import CopiedFolder, find_owner, read_copy
-from ripieno.orchestrator.storage.git_status import DIRTY, mark_dirty
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.storage.code_copies import CopiedFolder, find_owner, read_copy
+from ripieno.orchestrator.engine.storage.git_status import DIRTY, mark_dirty
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.uris import redact_credentials
+from ripieno.orchestrator.runtime.user_code.used_sources import list_used_files
 from ripieno.orchestrator.tracking.params_and_tags import get_section
-from ripieno.orchestrator.user_code.used_sources import list_used_files
 
 RECORD, SOURCES, PACKAGES = "code.json", "source", "requirements.txt"
 """The contents of a version's folder of artifacts."""

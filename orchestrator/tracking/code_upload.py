@@ -7,12 +7,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.storage.code_copies import list_versions
-from ripieno.orchestrator.storage.git_status import DIRTY
-from ripieno.orchestrator.storage.mlflow_uris import make_absolute
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.storage.code_copies import list_versions
+from ripieno.orchestrator.engine.storage.git_status import DIRTY
+from ripieno.orchestrator.engine.storage.mlflow_uris import make_absolute
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.tracking.code_record import VERSIONS_TAG, CodeRecord, name_artifacts, write_record
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.tracking.params_and_tags import VALUE_LENGTH, make_commit_tags

@@ -13,15 +13,26 @@ from typing import Any
 
 import msgspec
 
+from ripieno._shared.run_logging import mute_logging
+from ripieno._shared.run_logging.data_files import (
+    FileStamp,
+    WatchedFiles,
+    get_place,
+    name_file,
+    stamp_file,
+    watch_files,
+)
 from ripieno.cluster.text_sanitizing import redact, sanitize_text
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.models.previous_stage_artifacts import load_task_with_previous
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.safe_file_writes import read_file, write_durably
+from ripieno.orchestrator.engine.storage.user_logged_data import read_stamps
+from ripieno.orchestrator.runtime.models.previous_stage_artifacts import load_task_with_previous
+from ripieno.orchestrator.runtime.result_files.final_results_payload import FinalRecord
+from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.storage.safe_file_writes import read_file, write_durably
-from ripieno.orchestrator.storage.user_logged_data import read_stamps
 from ripieno.orchestrator.tracking.dataset_record import (
     CHANGED,
     DataProfile,
@@ -31,12 +42,8 @@ from ripieno.orchestrator.tracking.dataset_record import (
     join_some,
 )
 from ripieno.orchestrator.tracking.file_digests import TABLE_SUFFIXES, hash_files, select_data_files
-from ripieno.orchestrator.tracking.final_results_payload import FinalRecord
 from ripieno.orchestrator.tracking.params_and_tags import get_start_ms
 from ripieno.orchestrator.tracking.sample_digests import BUDGET_BYTES, BUDGET_S, hash_all_samples, hash_some_samples
-from ripieno.orchestrator.user_code.import_path import add_import_paths
-from ripieno.run_logging import mute_logging
-from ripieno.run_logging.data_files import FileStamp, WatchedFiles, get_place, name_file, stamp_file, watch_files
 from ripieno.trainers import Split, Task
 from ripieno.trainers.data.batch_collation import CPU
 from ripieno.trainers.rng_seeding import seed_shared_rngs

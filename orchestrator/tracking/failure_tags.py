@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from ripieno.cluster.text_sanitizing import redact, sanitize_text
-from ripieno.orchestrator.storage.stdout_log_files import read_last_lines
+from ripieno.orchestrator.engine.storage.stdout_log_files import read_last_lines
 
 CAUSE = "ripieno.cause"
 DETAILS = "ripieno.failure"

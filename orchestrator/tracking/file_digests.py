@@ -9,9 +9,9 @@ from collections.abc import Collection, Iterable
 from functools import lru_cache
 from pathlib import Path
 
-from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno._shared.run_logging.data_files import WatchedFiles, name_file
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.tracking.dataset_record import MISSING, FileRecord
-from ripieno.run_logging.data_files import WatchedFiles, name_file
 from ripieno.trainers.data.prediction_inputs import MEDIA_SUFFIXES
 from ripieno.trainers.tabular_files.path_resolution import COMPRESSIONS, FORMATS, get_suffix
 

@@ -12,12 +12,12 @@ from mlflow.entities import LoggedModel
 from mlflow.models import Model
 from torch import nn
 
-from ripieno.machine_size import measure_machine
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.tracking.final_results_payload import ModelFiles
+from ripieno._shared.machine_size import measure_machine
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.runtime.result_files.final_results_payload import ModelFiles
+from ripieno.orchestrator.runtime.workers.model_loading import load_trained_model
 from ripieno.orchestrator.tracking.pytorch_flavor import export_traced
 from ripieno.orchestrator.tracking.transformers_flavor import export_classifier, export_text_model, is_text_model
-from ripieno.orchestrator.workers.model_loading import load_trained_model
 from ripieno.trainers import Context, Split, Task
 from ripieno.trainers.tasks.example_model_inputs import Call, load_call, record_call
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask

@@ -9,8 +9,8 @@ from mlflow.entities import LoggedModelInput, Metric
 from mlflow.exceptions import MlflowException
 from mlflow.utils.mlflow_tags import MLFLOW_PARENT_RUN_ID
 
+from ripieno.orchestrator.runtime.result_files.final_results_payload import CHILD, ParentRun
 from ripieno.orchestrator.tracking.dataset_record import RECORDED, DatasetRecord
-from ripieno.orchestrator.tracking.final_results_payload import CHILD, ParentRun
 from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.tracking.mlflow_searches import find_final_model

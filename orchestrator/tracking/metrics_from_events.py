@@ -8,11 +8,18 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from ripieno.orchestrator.core.event_and_action_types import Actions, ClosedRound, Counts, EventBatch, Result, Row
-from ripieno.orchestrator.strategies.training.script_messages import MOVED_METRIC
-from ripieno.orchestrator.summary.late_worker_results import ResultClassifier, Verdict, compute_quantiles
-from ripieno.orchestrator.summary.run_outcome_types import MAX_WORKERS_SHOWN
+from ripieno.orchestrator.engine.core.event_and_action_types import (
+    Actions,
+    ClosedRound,
+    Counts,
+    EventBatch,
+    Result,
+    Row,
+)
+from ripieno.orchestrator.runtime.summary.late_worker_results import ResultClassifier, Verdict, compute_quantiles
+from ripieno.orchestrator.runtime.summary.run_outcome_types import MAX_WORKERS_SHOWN
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
+from ripieno.orchestrator.train.strategy.script_messages import MOVED_METRIC
 
 SPAN_S = 5.0
 FIRST_ROUNDS, RECORD_EVERY_S = 500, 0.5

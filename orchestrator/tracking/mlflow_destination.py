@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.spec import Spec  # takes 0.3 s to import, and the writer does not need it

@@ -8,13 +8,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from ripieno.orchestrator.tracking.final_results_payload import ModelFiles
+from ripieno._shared.run_logging import mute_logging
+from ripieno.orchestrator.runtime.result_files.final_results_payload import ModelFiles
 from ripieno.orchestrator.tracking.flavor_selection import write_flavor
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.tracking.mlflow_searches import FINAL_MODEL
 from ripieno.orchestrator.tracking.model_export_on_worker import export_on_worker
 from ripieno.orchestrator.tracking.model_linking import describe_run_artifact
-from ripieno.run_logging import mute_logging
 
 NAME = FINAL_MODEL
 EXPORT_ERROR = "ripieno.export_error"

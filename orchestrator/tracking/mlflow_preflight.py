@@ -22,7 +22,13 @@ from urllib.parse import unquote, urlencode, urlsplit
 import structlog
 
 from ripieno.cluster.forkserver import ForkServer, ForkServerUnavailable
-from ripieno.orchestrator.storage.mlflow_uris import DATABRICKS, SQLITE, choose_registry, get_scheme, is_unity_catalog
+from ripieno.orchestrator.engine.storage.mlflow_uris import (
+    DATABRICKS,
+    SQLITE,
+    choose_registry,
+    get_scheme,
+    is_unity_catalog,
+)
 from ripieno.orchestrator.tracking.access_problems import (
     ExperimentDeleted,
     Problem,

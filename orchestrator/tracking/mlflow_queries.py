@@ -22,7 +22,7 @@ from mlflow.artifacts import download_artifacts
 from mlflow.entities.model_registry import ModelVersion
 from mlflow.exceptions import MlflowException
 
-from ripieno.orchestrator.storage.mlflow_uris import is_unity_catalog
+from ripieno.orchestrator.engine.storage.mlflow_uris import is_unity_catalog
 from ripieno.orchestrator.tracking.mlflow_searches import (
     FINAL_MODEL,
     find_final_model,

@@ -16,9 +16,10 @@ from mlflow.entities import Metric, Param, RunStatus, RunTag
 from mlflow.exceptions import MlflowException
 from mlflow.utils.mlflow_tags import MLFLOW_PARENT_RUN_ID
 
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.storage.mlflow_uris import SQLITE
-from ripieno.orchestrator.storage.uris import redact_spec
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.storage.mlflow_uris import SQLITE
+from ripieno.orchestrator.engine.storage.uris import redact_spec
+from ripieno.orchestrator.runtime.result_files.run_id_file import ParentMissing, load_identity, save_identity
 from ripieno.orchestrator.tracking.access_problems import ExperimentDeleted
 from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_writer_connection import Hello
@@ -33,7 +34,6 @@ from ripieno.orchestrator.tracking.params_and_tags import (
     read_queue_tags,
 )
 from ripieno.orchestrator.tracking.request_timeouts import LONGEST_TIMEOUT_S, UPLOAD_TIMEOUT_S, extend_timeout
-from ripieno.orchestrator.tracking.run_id_file import ParentMissing, load_identity, save_identity
 
 # selects the experiment's default page in the MLflow UI
 TRAINING = {"mlflow.experimentKind": "custom_model_development"}

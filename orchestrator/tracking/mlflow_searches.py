@@ -10,7 +10,7 @@ from mlflow.entities import LoggedModel
 from mlflow.entities.model_registry import ModelVersion
 from mlflow.exceptions import MlflowException
 
-from ripieno.orchestrator.storage.mlflow_uris import DATABRICKS, SQLITE, get_scheme, is_missing_database
+from ripieno.orchestrator.engine.storage.mlflow_uris import DATABRICKS, SQLITE, get_scheme, is_missing_database
 
 FINAL_MODEL = "model"
 """The path of a run's final model in `runs:/` URIs."""

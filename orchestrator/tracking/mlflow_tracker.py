@@ -13,20 +13,21 @@ from msgspec import structs
 
 from ripieno.cluster.forkserver import ForkServer, ForkServerUnavailable
 from ripieno.cluster.runtime_environment import set_variables
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
-from ripieno.orchestrator.journal import record_serialization
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.storage.mlflow_uris import TRACKING_VARIABLE, choose_registry
-from ripieno.orchestrator.storage.run_lookup import format_sync_command
-from ripieno.orchestrator.storage.uris import redact_credentials
-from ripieno.orchestrator.storage.user_logged_data import ARTIFACTS
-from ripieno.orchestrator.tracking.final_results_payload import (
+from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.journal import record_serialization
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.storage.mlflow_uris import TRACKING_VARIABLE, choose_registry
+from ripieno.orchestrator.engine.storage.run_lookup import format_sync_command
+from ripieno.orchestrator.engine.storage.uris import redact_credentials
+from ripieno.orchestrator.engine.storage.user_logged_data import ARTIFACTS
+from ripieno.orchestrator.runtime.result_files.final_results_payload import (
     ChildRun,
     ChildSource,
     FinalRecord,
     ModelFiles,
     save_final,
 )
+from ripieno.orchestrator.runtime.result_files.run_id_file import load_identity, load_recorded_s
 from ripieno.orchestrator.tracking.metrics_from_events import Entry, EntrySampler, Point
 from ripieno.orchestrator.tracking.mlflow_destination import EXPORT_CLUSTER_VARIABLE, Destination
 from ripieno.orchestrator.tracking.mlflow_writer_connection import (
@@ -44,7 +45,6 @@ from ripieno.orchestrator.tracking.mlflow_writer_connection import (
 )
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM
 from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, read_queue_tags, usage_tags
-from ripieno.orchestrator.tracking.run_id_file import load_identity, load_recorded_s
 from ripieno.orchestrator.tracking.store_schemes import needs_plugin
 
 MODEL_S = 10.0  # time allowed per model; 1 to 3 s on an idle machine

@@ -23,8 +23,14 @@ import msgspec
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.cluster.forkserver import Child, ChildEnded, ForkServer
+from ripieno.orchestrator.runtime.result_files.final_results_payload import (
+    ChildRun,
+    FinalRecord,
+    ModelFiles,
+    from_wire,
+    to_wire,
+)
 from ripieno.orchestrator.tracking.access_problems import Problem
-from ripieno.orchestrator.tracking.final_results_payload import ChildRun, FinalRecord, ModelFiles, from_wire, to_wire
 from ripieno.orchestrator.tracking.metrics_from_events import Entry, Point
 
 ENTRY = "ripieno.orchestrator.tracking.mlflow_writer_process:serve"

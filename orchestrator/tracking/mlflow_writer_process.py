@@ -24,16 +24,23 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
+from ripieno._shared.run_logging.data_files import WatchedFiles, watch_files
 from ripieno.cluster.gpu_visibility import NO_GPUS
 from ripieno.cluster.log_streaming import redact_own_output
-from ripieno.orchestrator.journal import record_serialization
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.storage.code_copies import CodeDamaged
-from ripieno.orchestrator.storage.uris import redact_credentials
-from ripieno.orchestrator.strategies.training.script_messages import MOVED_METRIC
+from ripieno.orchestrator.engine.journal import record_serialization
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.storage.code_copies import CodeDamaged
+from ripieno.orchestrator.engine.storage.uris import redact_credentials
+from ripieno.orchestrator.runtime.result_files.final_results_payload import FinalRecord, ModelFiles, ParentRun
+from ripieno.orchestrator.runtime.result_files.run_id_file import (
+    ParentMissing,
+    load_identity,
+    load_recorded_s,
+    save_identity,
+    save_registry,
+)
 from ripieno.orchestrator.tracking.access_problems import Problem, find_refusal, summarize_error
 from ripieno.orchestrator.tracking.failure_tags import CAUSE, FAILURE_TAGS, make_failure_tags
-from ripieno.orchestrator.tracking.final_results_payload import FinalRecord, ModelFiles, ParentRun
 from ripieno.orchestrator.tracking.lazy_mlflow_import import import_for_metrics, import_for_models
 from ripieno.orchestrator.tracking.metrics_from_events import Point, make_points
 from ripieno.orchestrator.tracking.mlflow_writer_connection import (
@@ -59,15 +66,8 @@ from ripieno.orchestrator.tracking.request_timeouts import (
     adapt_timeout,
     raise_timeout,
 )
-from ripieno.orchestrator.tracking.run_id_file import (
-    ParentMissing,
-    load_identity,
-    load_recorded_s,
-    save_identity,
-    save_registry,
-)
 from ripieno.orchestrator.tracking.trial_backlog import TrialBacklog
-from ripieno.run_logging.data_files import WatchedFiles, watch_files
+from ripieno.orchestrator.train.strategy.script_messages import MOVED_METRIC
 
 
 class RedactingFormatter(logging.Formatter):

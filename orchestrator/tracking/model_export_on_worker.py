@@ -17,15 +17,15 @@ from mlflow.protos import service_pb2
 from ripieno.cluster.node_memory.kill_reasons import OUT_OF_MEMORY
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.zip_archives import extract_files, zip_files
-from ripieno.orchestrator.core.event_and_action_types import Cause, Ref
+from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Ref
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.errors import NoPlace
-from ripieno.orchestrator.journal.reader import JournalReader
+from ripieno.orchestrator.runtime.result_files.final_results_payload import ModelFiles
+from ripieno.orchestrator.runtime.workers.rpc_serialization import import_function, name_function
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.tracking.final_results_payload import ModelFiles
 from ripieno.orchestrator.tracking.mlflow_destination import EXPORT_CLUSTER_VARIABLE
-from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.workers.rpc_serialization import import_function, name_function
 
 WriteFlavor: TypeAlias = Callable[[ModelFiles, Sequence[str], Path, LoggedModel], None]
 
@@ -46,8 +46,8 @@ def export_on_worker(write: WriteFlavor, files: ModelFiles, folder: Path, logged
     run = next((run for run in map(RunFolder, files.weights.parents[:2]) if run.journal.exists()), None)
     if not address or run is None or (started := JournalReader(run.journal, run.run).started()) is None:
         return False
-    from ripieno.orchestrator.workers.ray_prestart import Prestart
-    from ripieno.orchestrator.workers.temporary_worker import CodeLocation, launch_single_worker, needs_worker
+    from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
+    from ripieno.orchestrator.runtime.workers.temporary_worker import CodeLocation, launch_single_worker, needs_worker
 
     spec = parse_stored(started.spec)
     if not needs_worker(spec, address, uses_gpus=False):

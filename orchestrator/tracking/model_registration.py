@@ -14,7 +14,7 @@ from mlflow.models import Model, ModelSignature
 from mlflow.types import ColSpec, Schema
 from mlflow.types.schema import AnyType
 
-from ripieno.orchestrator.storage.mlflow_uris import is_unity_catalog
+from ripieno.orchestrator.engine.storage.mlflow_uris import is_unity_catalog
 from ripieno.orchestrator.tracking.mlflow_logged_model import EXPORT_ERROR, NAME
 from ripieno.orchestrator.tracking.mlflow_preflight import PROXIED, SERVERS
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun, lock_database

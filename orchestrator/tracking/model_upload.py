@@ -8,8 +8,8 @@ from pathlib import Path
 
 from mlflow.entities import LoggedModel, LoggedModelStatus
 
-from ripieno.orchestrator.storage.user_logged_data import ARTIFACTS
-from ripieno.orchestrator.tracking.final_results_payload import ModelFiles
+from ripieno.orchestrator.engine.storage.user_logged_data import ARTIFACTS
+from ripieno.orchestrator.runtime.result_files.final_results_payload import ModelFiles
 from ripieno.orchestrator.tracking.mlflow_logged_model import DIGEST, EXPORT_ERROR, NAME, Export, export_model
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.tracking.mlflow_searches import MODEL_NAME, find_final_model, has_logged_models

@@ -12,10 +12,10 @@ from mlflow.entities import Param, Run, RunData
 from mlflow.utils.mlflow_tags import MLFLOW_PARENT_RUN_ID
 from msgspec.structs import replace
 
-from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.engine.storage.uris import redact_credentials
+from ripieno.orchestrator.runtime.result_files.final_results_payload import CHILD, RANK, STATUS, ChildRun, ModelFiles
 from ripieno.orchestrator.tracking.dataset_record import DatasetRecord
 from ripieno.orchestrator.tracking.failure_tags import LOG_TAIL, read_trial_tail
-from ripieno.orchestrator.tracking.final_results_payload import CHILD, RANK, STATUS, ChildRun, ModelFiles
 from ripieno.orchestrator.tracking.lazy_mlflow_import import import_for_models
 from ripieno.orchestrator.tracking.lineage import log_datasets
 from ripieno.orchestrator.tracking.metrics_from_events import Point

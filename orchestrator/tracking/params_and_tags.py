@@ -12,9 +12,9 @@ from collections.abc import Iterator, Mapping
 from datetime import datetime
 from typing import Any
 
-from ripieno.orchestrator.core.event_and_action_types import Json
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.engine.core.event_and_action_types import Json
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
 
 VALUE_LENGTH = 5000  # characters; MLflow's own limits are 6,000 (parameters) and 8,000 (tags)

@@ -8,7 +8,7 @@ from math import isnan
 from pathlib import Path
 from typing import Any
 
-from ripieno.orchestrator.storage.user_logged_data import index_reports, read_report
+from ripieno.orchestrator.engine.storage.user_logged_data import index_reports, read_report
 from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from importlib.metadata import entry_points
 
-from ripieno.orchestrator.storage.mlflow_uris import DATABRICKS, get_scheme
-from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.engine.storage.mlflow_uris import DATABRICKS, get_scheme
+from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.text_formatting import did_you_mean
 
 COMMON_SCHEMES = ("sqlite", "postgresql", "mysql", "mssql", "http", "https", "file", DATABRICKS)

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from ripieno.orchestrator.tracking.final_results_payload import ChildRun
+from ripieno.orchestrator.runtime.result_files.final_results_payload import ChildRun
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.tracking.user_log_upload import UserRecords

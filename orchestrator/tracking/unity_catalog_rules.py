@@ -8,7 +8,12 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from ripieno.orchestrator.storage.mlflow_uris import DATABRICKS_CATALOG, OPEN_CATALOG, get_scheme, is_unity_catalog
+from ripieno.orchestrator.engine.storage.mlflow_uris import (
+    DATABRICKS_CATALOG,
+    OPEN_CATALOG,
+    get_scheme,
+    is_unity_catalog,
+)
 
 TAG_LENGTH = 256
 _LEVEL = r"[^./\x00-\x20\x7f]{1,255}"

@@ -14,8 +14,8 @@ from typing import Any
 from mlflow.entities import Param, RunTag
 from mlflow.exceptions import MlflowException
 
-from ripieno.orchestrator.storage.safe_file_writes import write_durably
-from ripieno.orchestrator.storage.user_logged_data import ARTIFACTS, read_records
+from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
+from ripieno.orchestrator.engine.storage.user_logged_data import ARTIFACTS, read_records
 from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.tracking.mlflow_searches import FINAL_MODEL, has_logged_models

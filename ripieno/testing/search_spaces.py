@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import strategies as st
 from hypothesis.strategies import DrawFn, SearchStrategy
 
-from ripieno.orchestrator.searching.search_space import Choice, Domain, Float, Int, Option, Parameter, Space
-from ripieno.orchestrator.searching.space_parsing import read_space
+from ripieno.orchestrator.engine.spaces.search_space import Choice, Domain, Float, Int, Option, Parameter, Space
+from ripieno.orchestrator.engine.spaces.space_parsing import read_space
 
 real = st.floats(-1e3, 1e3)
 positive = st.floats(1e-6, 1e3)

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import TypeAlias
 
-from ripieno.orchestrator.journal.snapshots import from_json, to_json
-from ripieno.orchestrator.searching.search_space import Config
-from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Searcher, Segment
-from ripieno.orchestrator.searching.trial_score import WORST
+from ripieno.orchestrator.engine.journal.snapshots import from_json, to_json
+from ripieno.orchestrator.engine.spaces.search_space import Config
+from ripieno.orchestrator.engine.spaces.trial_score import WORST
+from ripieno.orchestrator.search.methods.searcher_interface import Checkpoint, Scope, Searcher, Segment
 
 Value: TypeAlias = Callable[[Config, float], float]
 """A configuration's score after a number of epochs; higher is better."""

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import structs
 
-from ripieno.orchestrator.scheduling import LONG_GPU_S, POLICIES, Gpus, Job, Policy, State
+from ripieno.orchestrator.controller.scheduling import LONG_GPU_S, POLICIES, Gpus, Job, Policy, State
 
 CYCLE_S = 60.0
 Decision = tuple[State, Mapping[str, Gpus]]

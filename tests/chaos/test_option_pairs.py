@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.spec import SpecInvalid
 from tests.support.digits_runs import make_virtual_opener
 from tests.support.random_specs import FEDERATE, MERGE, SEARCH, SGD, TRAIN

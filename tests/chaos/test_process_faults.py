@@ -12,16 +12,16 @@ from random import Random
 import pytest
 from mlflow import MlflowClient
 
-from ripieno.orchestrator.core.event_and_action_types import EventBatch, Result
+from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Result
+from ripieno.orchestrator.engine.journal.code_version import get_code_version
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.journal.code_version import get_code_version
-from ripieno.orchestrator.replay.journal_replay import replay_actions
-from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
-from ripieno.orchestrator.replay.weight_verification import replay
+from ripieno.orchestrator.runs.replay.journal_replay import replay_actions
+from ripieno.orchestrator.runs.replay.mlflow_sync import sync_tracking
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.spec import load
-from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.tracking.metrics_from_events import Point
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from tests.support.chaos.fault_injection import INJECTORS
 from tests.support.chaos.fault_schedules import MLFLOW_FAULTS, SCHEDULES, draw_schedule
 from tests.support.chaos.faulty_run import FaultyRun

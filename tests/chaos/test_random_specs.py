@@ -11,12 +11,12 @@ from random import Random
 import pytest
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.spec import Federate, Merge, Search, Spec
 from ripieno.orchestrator.spec.shared_sections import VerbSection
 from ripieno.orchestrator.spec.train_section import Train
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
 from tests.support.digits_runs import StopAfter, make_virtual_opener
 from tests.support.fork_server import get_fork_server
 from tests.support.random_specs import FEDERATE, MERGE, NOT_VARIED, SEARCH, TRAIN, Options, draw_spec

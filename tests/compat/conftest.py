@@ -20,7 +20,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.delitem(sys.modules, "compat_task", raising=False)
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setattr(
-        "ripieno.orchestrator.running.start_and_resume.make_ray_pool_opener", lambda *_: make_virtual_opener()
+        "ripieno.orchestrator.runs.lifecycle.start_and_resume.make_ray_pool_opener", lambda *_: make_virtual_opener()
     )
     return tmp_path
 

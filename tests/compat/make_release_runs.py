@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import Any
 
 from ripieno import Client
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running import multi_stage_run, run_lifecycle
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.runs.lifecycle import multi_stage_run, run_lifecycle
+from ripieno.orchestrator.runs.preflight import check
 from tests.support.digits_runs import make_virtual_opener
 from tests.support.ports import free_port
 

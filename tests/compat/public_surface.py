@@ -26,9 +26,9 @@ from typer.testing import CliRunner
 
 from ripieno.orchestrator.cli.app import app
 from ripieno.orchestrator.controller.prometheus_metrics import REGISTRY
+from ripieno.orchestrator.runs.web_ui.run_data_cache import Source
+from ripieno.orchestrator.runs.web_ui.server import create_app
 from ripieno.orchestrator.spec import json_schema
-from ripieno.orchestrator.ui.run_data_cache import Source
-from ripieno.orchestrator.ui.server import create_app
 from ripieno.protos import controller_pb2, ripieno_pb2
 from tests.support.digits_runs import make_virtual_opener
 
@@ -157,7 +157,7 @@ def list_outputs(specs: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
     for verb, spec in specs.items():
         Path("spec.json").write_text(json.dumps(spec))
         yield from _list_json_keys(f"{verb}: run --check", "run", "spec.json", "--check")
-        with patch("ripieno.orchestrator.running.start_and_resume.make_ray_pool_opener", return_value=pool):
+        with patch("ripieno.orchestrator.runs.lifecycle.start_and_resume.make_ray_pool_opener", return_value=pool):
             yield from _list_json_keys(f"{verb}: run", "run", "spec.json", "--name", verb)
         if verb == "train":
             yield from _list_json_keys("simulate", "simulate", "spec.json", "--latency", "pareto:1.5")

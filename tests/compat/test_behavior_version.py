@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
+from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.errors import UnsupportedRelease
-from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.stored_run_reader import read_run
-from ripieno.orchestrator.running.existing_run_detection import find_existing_run
-from ripieno.orchestrator.running.run_folder_creation import build_start_record, create_run_folder
+from ripieno.orchestrator.runs.lifecycle.existing_run_detection import find_existing_run
+from ripieno.orchestrator.runs.lifecycle.run_folder_creation import build_start_record, create_run_folder
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.spec.multi_stage_specs import resolve_stage
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored, read_stored

@@ -8,9 +8,9 @@ import sys
 import pytest
 
 import ripieno
-from ripieno.orchestrator.external_programs.arguments import build_arguments
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.scripts.launch.arguments import build_arguments
 from ripieno.orchestrator.spec import SpecInvalid
 from tests.integration.test_federated_experiments import NATURAL, TASKS
 from tests.support.digits_runs import open_inline_pool

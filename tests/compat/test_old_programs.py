@@ -14,7 +14,7 @@ from zlib import crc32
 
 import pytest
 
-from ripieno.orchestrator.preflight.validate_spec import check, check_statically
+from ripieno.orchestrator.runs.preflight.validate_spec import check, check_statically
 from ripieno.orchestrator.spec import SpecInvalid
 from tests.compat.programs.differences import DIFFERENCES
 from tests.compat.programs.session import EXAMPLE, run_programs

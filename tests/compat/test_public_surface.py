@@ -14,7 +14,7 @@ import pytest
 import torch
 from packaging.version import Version
 
-from ripieno.orchestrator.journal.code_version import VERSION
+from ripieno.orchestrator.engine.journal.code_version import VERSION
 from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides
 from tests.compat import public_surface

@@ -1,7 +1,7 @@
 """Runs and queues of the releases since f0f68e89 explain themselves, replay and resume.
 
 If one of these tests fails, a change altered what a strategy or quorum decides for stored runs. Apply the change only
-to new runs, through an entry in `ripieno/behaviors.py`.
+to new runs, through an entry in `ripieno/_shared/behaviors.py`.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.engine_processes import LocalEngines
 from ripieno.orchestrator.controller.run_queue import Queue
-from ripieno.orchestrator.core.event_and_action_types import EventBatch
-from ripieno.orchestrator.replay.stored_run_reader import list_stage_folders, read_run
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_folder_creation import describe_this_machine
+from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch
+from ripieno.orchestrator.runs.client.run_status import Status
+from ripieno.orchestrator.runs.lifecycle.run_folder_creation import describe_this_machine
+from ripieno.orchestrator.runs.replay.stored_run_reader import list_stage_folders, read_run
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.spec.top_level_schema import BEHAVIOR
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.trainers import make_deterministic
 from tests.compat.public_surface import invoke
 from tests.compat.stored_releases import (

@@ -15,7 +15,7 @@ from safetensors.numpy import load_file
 
 import ripieno
 from ripieno import tune
-from ripieno.orchestrator.replay.weight_verification import replay
+from ripieno.orchestrator.runs.replay.weight_verification import replay
 from tests.compat.compat_pickles import POINTS
 from tests.compat.stored_releases import FIFTH, SEVENTH, SIXTH
 from tests.support.forked_command import start_command

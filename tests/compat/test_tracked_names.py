@@ -10,8 +10,8 @@ from mlflow import MlflowClient
 import ripieno
 from ripieno.cluster.launchers import ResourceRequest
 from ripieno.cluster.launchers.ray_demand import Demand
-from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
-from ripieno.orchestrator.running import run_lifecycle
+from ripieno.orchestrator.runs.lifecycle import run_lifecycle
+from ripieno.orchestrator.runs.replay.mlflow_sync import sync_tracking
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking
 from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool

@@ -7,7 +7,7 @@ import pytest
 
 import ripieno
 from ripieno import tune
-from ripieno.orchestrator.replay.weight_verification import replay
+from ripieno.orchestrator.runs.replay.weight_verification import replay
 from tests.compat.compat_tune import RATES, STEPS
 from tests.compat.stored_releases import FIFTH, SEVENTH, SIXTH
 from tests.support.forked_command import Command

@@ -10,7 +10,7 @@ from msgspec import structs
 
 from ripieno.orchestrator.controller.engine_processes import Engines, LocalEngines
 from ripieno.orchestrator.controller.run_queue import Entry
-from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from tests.support.blocking_task import BLOCKING_TASK, write_blocking_task
 from tests.support.fork_server import get_fork_server
 from tests.support.remote_worker import wait_until

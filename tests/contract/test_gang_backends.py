@@ -13,13 +13,13 @@ import torch
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV, ForkServer
 from ripieno.cluster.peer_host_connections import PEER_HOSTS_ENV
-from ripieno.orchestrator.core.event_and_action_types import COST, LOADING, Ref, Work
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.worker_pools.executor_interface import Execute
-from ripieno.orchestrator.workers.multi_rank_worker import make_gang_executor
-from ripieno.orchestrator.workers.python_hash_seed import HASH_SEED
-from ripieno.orchestrator.workers.ray_prestart import TRAINER_MODULES, WORKER_MODULES
-from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
+from ripieno.orchestrator.engine.core.event_and_action_types import COST, LOADING, Ref, Work
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute
+from ripieno.orchestrator.runtime.workers.multi_rank_worker import make_gang_executor
+from ripieno.orchestrator.runtime.workers.python_hash_seed import HASH_SEED
+from ripieno.orchestrator.runtime.workers.ray_prestart import TRAINER_MODULES, WORKER_MODULES
+from ripieno.orchestrator.runtime.workers.worker_process_setup import TaskSettings
 from ripieno.trainers import Context, Tensors, run_kind
 from tests.support.gpt_task import ZeroWeights
 from tests.support.two_host_worker import simulate_peer_host

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from ripieno.cluster.launchers import Launcher, LocalProcesses
-from ripieno.orchestrator.core.event_and_action_types import Cause, Left
+from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Left
 from tests.support.fork_server import get_fork_server
 from tests.support.remote_pool import PoolHarness
 from tests.support.remote_worker import wait_until

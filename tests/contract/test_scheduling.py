@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import structs
 
-from ripieno.orchestrator.compat.earlier_scheduling import TimedGoodput
-from ripieno.orchestrator.scheduling import POLICIES, Backfill, Fifo, Goodput, Gpus, Job, Las, Policy, State
+from ripieno.orchestrator.controller.scheduling import POLICIES, Backfill, Fifo, Goodput, Gpus, Job, Las, Policy, State
+from ripieno.orchestrator.controller.scheduling.earlier_scheduling import TimedGoodput
 from ripieno.testing.test_policies import *  # noqa: F403
 from ripieno.testing.test_policies import simulate_cluster
 

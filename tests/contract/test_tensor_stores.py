@@ -10,13 +10,13 @@ import torch
 from torch import Tensor
 
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.event_and_action_types import Ref
+from ripieno.orchestrator.engine.core.event_and_action_types import Ref
+from ripieno.orchestrator.engine.storage.file_store import Storage
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.tensor_store.persistent_store import MemoryFiles, PersistedValues
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.engine.tensor_store.tiered_store import TieredValues
 from ripieno.orchestrator.errors import ValueConflict, ValueMissing
-from ripieno.orchestrator.storage.file_store import Storage
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.tensor_store.persistent_store import MemoryFiles, PersistedValues
-from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.tensor_store.tiered_store import TieredValues
 
 
 def tensors(seed: int = 0) -> dict[str, Tensor]:

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.core.event_and_action_types import EventBatch, Left
-from ripieno.orchestrator.journal.records import Snapshot
+from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Left
+from ripieno.orchestrator.engine.journal.records import Snapshot
+from ripieno.orchestrator.runs.client.controller_client import Client
 from tests.support.autoscaling_cluster import autoscaling_cluster, node_type
 from tests.support.forked_command import Command
 from tests.support.message_assertions import Mentions

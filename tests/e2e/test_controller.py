@@ -20,13 +20,13 @@ from msgspec import structs
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.orchestrator.cli import forkserver_entry_point
-from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller import engine_processes
 from ripieno.orchestrator.controller.run_queue import NO_PLACEMENT, Queue
-from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.journal.records import Ended, Started
-from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.journal.records import Ended, Started
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder, get_shared_memory_path
+from ripieno.orchestrator.runs.client.controller_client import Client
+from ripieno.orchestrator.runs.client.run_status import Status
 from tests.support.blocking_task import BLOCKING_TASK, write_blocking_task
 from tests.support.fork_server import get_fork_server
 from tests.support.forked_command import Command, start_command

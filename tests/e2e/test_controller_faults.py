@@ -13,12 +13,12 @@ import pytest
 import ray
 
 from ripieno.cluster.launchers import connect_to_ray
-from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.run_queue import Queue
-from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.journal.records import Ended, Started
-from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.journal.records import Ended, Started
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder, get_shared_memory_path
+from ripieno.orchestrator.runs.client.controller_client import Client
+from ripieno.orchestrator.runs.client.run_status import Status
 from tests.e2e.test_controller import ANNS_RUNS, BENS_RUNS, SPEC
 from tests.support.blocking_task import write_blocking_task
 from tests.support.controller_deployment import CPUS, PATIENCE_S, eventually, start_deployment

@@ -7,8 +7,8 @@ import psutil
 import pytest
 
 from ripieno.orchestrator.controller.run_queue import Queue
-from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.journal.records import Snapshot
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.journal.records import Snapshot
 from tests.support.forked_command import Command, start_command
 from tests.support.remote_worker import wait_until
 

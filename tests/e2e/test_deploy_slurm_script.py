@@ -12,9 +12,9 @@ import psutil
 import pytest
 from safetensors.torch import load_file
 
-from ripieno.orchestrator.core.event_and_action_types import EventBatch, Result
-from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Result
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from tests.support import paced_task
 from tests.support.ray_environment import make_ray_home
 from tests.support.remote_worker import wait_until

@@ -16,14 +16,14 @@ from zipfile import ZipFile
 import psutil
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import EventBatch, Result
+from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Result
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder, get_shared_memory_path
 from ripieno.orchestrator.errors import JournalDamaged
-from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import resume, start
-from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
-from ripieno.orchestrator.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from tests.support.digits_runs import open_inline_pool
 from tests.support.forked_command import Command
 from tests.support.throttled_task import PACE

@@ -20,8 +20,8 @@ from safetensors.torch import save_file
 from ripieno import SearchResult
 from ripieno.orchestrator.controller.engine_processes import stop_local_engines
 from ripieno.orchestrator.controller.run_queue import Queue
-from ripieno.orchestrator.replay.run_status import read_status
-from ripieno.orchestrator.verbs.search.strategy.search_steering import STOPPED_BY_ORDER
+from ripieno.orchestrator.runs.replay.run_status import read_status
+from ripieno.orchestrator.search.strategy.search_steering import STOPPED_BY_ORDER
 from tests.support.ray_environment import make_ray_home
 from tests.support.ray_head import ray_head
 from tests.unit.test_docs import EXAMPLES, MANUAL, PAGES, ROOT, blocks

@@ -18,7 +18,7 @@ from sklearn.model_selection import cross_val_score
 from sklearn.svm import SVC
 
 import ripieno
-from ripieno.orchestrator.client.credentials_file import get_local_access_file
+from ripieno.orchestrator.runs.client.credentials_file import get_local_access_file
 from tests.support.forked_command import Command, start_command
 from tests.support.ray_environment import make_ray_home
 from tests.support.search_objectives import read_notes

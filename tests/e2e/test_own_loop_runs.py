@@ -12,9 +12,9 @@ import pytest
 from mlflow import MlflowClient
 
 from ripieno.orchestrator.controller.run_queue import Queue
-from ripieno.orchestrator.external_programs.node_processes import find_free_port
-from ripieno.orchestrator.replay.run_status import read_status
-from ripieno.orchestrator.replay.weight_verification import replay
+from ripieno.orchestrator.runs.replay.run_status import read_status
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.scripts.launch.node_processes import find_free_port
 from tests.integration.test_balanced_backup_workers import assert_matches_ddp
 from tests.integration.test_own_loop import SOAK, assert_matches_plain_pytorch, case
 from tests.support.forked_command import Command, start_command

@@ -5,8 +5,8 @@ import pytest
 import torch
 
 import ripieno
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
 from tests.e2e.test_kill_and_resume import PATIENCE_S, until
 from tests.support.digits_runs import open_inline_pool
 from tests.support.forked_command import start_command

@@ -17,7 +17,7 @@ import torch
 from mlflow import MlflowClient
 from safetensors.torch import load_file
 
-from ripieno.orchestrator.client.controller_client import Client
+from ripieno.orchestrator.runs.client.controller_client import Client
 from tests.support.forked_command import Command
 from tests.support.remote_worker import wait_until
 from tests.support.user_projects import build_wheel, commit_all, write_files

@@ -9,10 +9,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller.engine_processes import get_start_report_path
 from ripieno.orchestrator.controller.run_queue import Queue
-from ripieno.orchestrator.workers.start_report import load_start_report
+from ripieno.orchestrator.runs.client.errors import Refused
+from ripieno.orchestrator.runtime.workers.start_report import load_start_report
 from tests.e2e.test_nodes import HOLD, NOTE, _start_nodes_quickly, read_tries, speed_up_nodes, start_team  # noqa: F401
 from tests.support.controller_deployment import PATIENCE_S, eventually
 from tests.support.remote_worker import wait_until

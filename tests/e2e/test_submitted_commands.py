@@ -10,9 +10,9 @@ import psutil
 import pytest
 
 import ripieno
-from ripieno.code_importer import SourceFiles
-from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.storage.code_copies import list_versions
+from ripieno._shared.code_importer import SourceFiles
+from ripieno.orchestrator.engine.storage.code_copies import list_versions
+from ripieno.orchestrator.runs.client.controller_client import Client
 from tests.support import edited_project
 from tests.support.edited_project import project  # noqa: F401
 from tests.support.forked_command import Command

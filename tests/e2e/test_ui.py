@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 import yaml
 
-from ripieno.orchestrator.client.credentials_file import FILE
-from ripieno.orchestrator.client.run_status import DesiredState
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
+from ripieno.orchestrator.runs.client.credentials_file import FILE
+from ripieno.orchestrator.runs.client.run_status import DesiredState
 from tests.e2e.test_own_loop_runs import UNTRACKED, script
 from tests.e2e.test_own_loop_runs import run as run_script
 from tests.support.forked_command import Command, start_command

@@ -10,13 +10,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
 
-from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.runs.verb_registry import get_verb
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
+from ripieno.orchestrator.runtime.workers.resource_reservations import list_initial_resources
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.spec.stored_spec_loading import load
-from ripieno.orchestrator.verbs.registry import get_verb
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
-from ripieno.orchestrator.workers.resource_reservations import list_initial_resources
 from tests.fuzz.spec_mutations import make_mutant
 
 TIME_LIMIT_S = 30  # CPU time

@@ -17,14 +17,14 @@ from ray.tune.search.optuna import OptunaSearch
 import ripieno
 from ripieno import tune
 from ripieno.errors import RunFailed
-from ripieno.orchestrator.preflight.validate_spec import check_statically
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running import run_lifecycle
-from ripieno.orchestrator.search_objectives import optuna_storage_views
-from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes
-from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
-from ripieno.orchestrator.workers.search_trial_worker import make_debug_executor
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.runs.lifecycle import run_lifecycle
+from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.search.trials.objective_pickling import dump_bytes
+from ripieno.orchestrator.search.trials.optuna import optuna_storage_views
+from ripieno.orchestrator.search.trials.search_trial_worker import make_debug_executor
 from tests.support.tune_script import Descent, descend
 
 pytestmark = pytest.mark.filterwarnings("ignore::optuna.exceptions.ExperimentalWarning", "ignore:.* trials ")
@@ -58,9 +58,9 @@ def observers(tmp_path, monkeypatch):
     options = {"open_pool": open_pool, "observers": []}
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RAY_CHDIR_TO_TRIAL_DIR", "0")
-    monkeypatch.setattr("ripieno.searching.run", run)
-    monkeypatch.setattr("ripieno.run_functions.resume", resume)
-    monkeypatch.setattr("ripieno.orchestrator.verbs.search.results.tables.draw_charts", lambda charts, _: [*charts])
+    monkeypatch.setattr("ripieno._api.searching.run", run)
+    monkeypatch.setattr("ripieno._api.run_functions.resume", resume)
+    monkeypatch.setattr("ripieno.orchestrator.search.results.tables.draw_charts", lambda charts, _: [*charts])
     return options["observers"]
 
 
@@ -292,7 +292,7 @@ def test_a_database_has_the_trials_before_a_crash_and_gets_the_rest_from_a_resum
     with pytest.raises(Crash):
         ripieno.search(add, study=study, trials=8)
     assert 0 < count_complete() < 8
-    assert ripieno.run_functions.resume("last").outcome == "done"
+    assert ripieno._api.run_functions.resume("last").outcome == "done"
     assert count_complete() == 8
 
 

@@ -9,12 +9,12 @@ from torch.nn.functional import cross_entropy, mse_loss
 from torch.utils.data import TensorDataset
 
 from ripieno import Task
-from ripieno.orchestrator.verbs.search import autohas_search_definition
-from ripieno.orchestrator.verbs.search.results.chance_verdict import judge_against_chance
-from ripieno.orchestrator.verbs.search.strategy import supernet_search
-from ripieno.orchestrator.verbs.search.strategy.chance_check import ChanceCheck
-from ripieno.orchestrator.verbs.search.verb_definition import SEARCH
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
+from ripieno.orchestrator.search.autohas import autohas_search_definition
+from ripieno.orchestrator.search.autohas.chance_verdict import judge_against_chance
+from ripieno.orchestrator.search.autohas.strategy import supernet_search
+from ripieno.orchestrator.search.strategy.chance_check import ChanceCheck
+from ripieno.orchestrator.search.verb_definition import SEARCH
 from ripieno.trainers import Context
 from tests.integration.test_supernet_search import TUNED, Xor, make_spec, search
 

@@ -10,9 +10,9 @@ import torch
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.distributed import register_state
 from ripieno.errors import LoopError
-from ripieno.orchestrator.core.event_and_action_types import AUTOSAVE_AGE, AUTOSAVE_DURATION
-from ripieno.orchestrator.external_programs.autosave_channel import RankChannel
-from ripieno.orchestrator.own_loop.checkpointing.checkpoint_folder import CheckpointFolder
+from ripieno.orchestrator.engine.core.event_and_action_types import AUTOSAVE_AGE, AUTOSAVE_DURATION
+from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import CheckpointFolder
+from ripieno.orchestrator.scripts.launch.autosave_channel import RankChannel
 from tests.support.autosave_node import open_channel, supervise
 from tests.support.forked_command import Command
 from tests.support.own_loops.stopped import SAMPLES

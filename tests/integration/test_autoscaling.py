@@ -15,7 +15,7 @@ from ripieno.orchestrator.controller.main_loop import RECONCILE_S
 from ripieno.orchestrator.controller.node_monitor import NodeSettings
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import Controller
-from ripieno.orchestrator.scheduling import POLICIES
+from ripieno.orchestrator.controller.scheduling import POLICIES
 from tests.support.autoscaling_cluster import autoscaling_cluster, node_type
 from tests.support.remote_worker import wait_until
 from tests.support.virtual_engines import VirtualEngines

@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from ripieno.ballots import Part, Position
+from ripieno._shared.ballots import Part, Position
 from ripieno.distributed import BackupWorkers, balance
-from ripieno.orchestrator.strategies.training.batch_coverage import ExtraWork, assign_missing, find_coverage
+from ripieno.orchestrator.train.strategy.batch_coverage import ExtraWork, assign_missing, find_coverage
 from tests.integration.test_own_loop import SOAK, case
 from tests.support.own_loops.backups import recompute
 from tests.support.own_loops.launch import assert_identical, launch, train

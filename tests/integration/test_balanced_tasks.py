@@ -6,8 +6,8 @@ import time
 import pytest
 import torch
 
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.orchestrator.spec.gradient_exchange_selection import choose_exchange
 from ripieno.trainers import Context, Split, run_kind

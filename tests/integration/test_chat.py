@@ -8,7 +8,7 @@ import pytest
 
 import ripieno
 from ripieno import Split
-from ripieno.orchestrator.replay.model_export import export
+from ripieno.orchestrator.runs.replay.model_export import export
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers import Context, load_task
 from ripieno.trainers.standalone_predictor import read_conversation

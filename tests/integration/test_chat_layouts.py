@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from ripieno.data import ArrowData, read_table
 from ripieno.huggingface import HuggingFaceTask
-from ripieno.orchestrator.replay.model_export import export
+from ripieno.orchestrator.runs.replay.model_export import export
 from ripieno.trainers.standalone_predictor import Predictor
 from tests.support.model_routes import STILL, invoke, load_logged, predict, run
 

@@ -5,15 +5,15 @@ import torch
 from torch import nn
 
 import ripieno
-from ripieno.orchestrator.core.event_and_action_types import Counts
+from ripieno.orchestrator.engine.core.event_and_action_types import Counts
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.federate.strategy.client_bundling import BUNDLE
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.runtime.workers.work_item_execution import make_executor
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.federate.strategy.client_bundling import BUNDLE
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
-from ripieno.orchestrator.workers.work_item_execution import make_executor
 from ripieno.trainers import Context
 from tests.support.digits_task import Digits
 from tests.support.own_training_tasks import OneStep

@@ -6,17 +6,17 @@ import torch
 
 import ripieno
 from ripieno import Split
-from ripieno.orchestrator.core.event_and_action_types import Result, Work
-from ripieno.orchestrator.preflight.validate_spec import check_statically
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.engine.core.event_and_action_types import Result, Work
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.runtime.workers.federated_result_validation import make_result_validator
+from ripieno.orchestrator.runtime.workers.work_item_execution import make_executor
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
-from ripieno.orchestrator.workers.federated_result_validation import make_result_validator
-from ripieno.orchestrator.workers.work_item_execution import make_executor
 from ripieno.trainers import Context, run_kind
 from ripieno.trainers.errors import KindUnknown
 from ripieno.trainers.weights.personalized_parameters import split_holdout

@@ -12,9 +12,9 @@ import pytest
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.launchers import LocalProcesses
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec.shared_sections import Resources
-from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 from tests.integration.test_balanced_tasks import Shares
 from tests.integration.test_collective_processes import StopAfterRounds, Watcher, require_replay
 from tests.integration.test_gangs import forked, make_spec

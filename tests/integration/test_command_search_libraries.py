@@ -9,10 +9,10 @@ import pytest
 import yaml
 
 import ripieno
-from ripieno.orchestrator.preflight.validate_spec import check_statically
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import start
-from ripieno.orchestrator.search_objectives.wandb_agent import SweepSettings, expand_macros, get_mode
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.search.trials.wandb_agent import SweepSettings, expand_macros, get_mode
 from tests.integration.test_objective_processes import open_pool
 from tests.integration.test_objective_processes import search as search_in_processes  # noqa: F401
 from tests.integration.test_search_api import addresses, list_configs, search  # noqa: F401

@@ -6,8 +6,8 @@ from torch import nn
 
 import ripieno
 from ripieno import Split
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
 from ripieno.trainers.training.epoch_batches import make_permutation
 from tests.support.digits_runs import open_inline_pool
 from tests.support.digits_task import Digits

@@ -8,8 +8,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from ripieno.orchestrator.preflight.option_conflicts import validate_spec
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.spec import Spec
 from tests.support import standin
 from tests.support.digits_runs import StopAfter, make_virtual_opener, open_inline_pool

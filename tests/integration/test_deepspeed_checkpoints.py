@@ -10,7 +10,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from ripieno.orchestrator.models.model_reference_resolution import SourceMissing, find_model_file, load_model_tensors
+from ripieno.orchestrator.runtime.models.model_reference_resolution import (
+    SourceMissing,
+    find_model_file,
+    load_model_tensors,
+)
 
 
 @pytest.mark.soak

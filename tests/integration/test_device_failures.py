@@ -9,8 +9,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.spec import Spec
 from tests.integration.test_gangs import forked
 from tests.support import standin

@@ -12,10 +12,10 @@ import pytest
 from typer.testing import CliRunner
 
 from ripieno.orchestrator.cli import app
-from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.storage.code_copies import copy_folders
-from ripieno.orchestrator.user_code.import_path import list_code_folders, list_user_folders
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.storage.code_copies import copy_folders
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.user_code.import_path import list_code_folders, list_user_folders
 from tests.support.digits_runs import digits_spec, make_virtual_opener
 from tests.support.soak_marks import soak_only
 
@@ -60,7 +60,7 @@ def ripieno(*arguments: str) -> tuple[int, str]:
 def command(disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Starts the run on that disk."""
     monkeypatch.setattr(
-        "ripieno.orchestrator.running.start_and_resume.make_ray_pool_opener", lambda *_: make_virtual_opener()
+        "ripieno.orchestrator.runs.lifecycle.start_and_resume.make_ray_pool_opener", lambda *_: make_virtual_opener()
     )
     spec = tmp_path / "spec.json"
     of_run = digits_spec(disk.folder / "runs", epochs=4).model_dump(mode="json", exclude_unset=True)

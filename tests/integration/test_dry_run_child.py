@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.spec.validation_errors import SpecInvalid
 from ripieno.trainers import hash_sources
 from tests.support.fork_server import get_fork_server

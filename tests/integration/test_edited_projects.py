@@ -15,12 +15,12 @@ from torch import nn
 
 import ripieno
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
-from ripieno.orchestrator.running.run_lifecycle import resume, start
-from ripieno.orchestrator.search_objectives.function_process import FunctionProcess
-from ripieno.orchestrator.search_objectives.objective_loading import FunctionSource
+from ripieno.orchestrator.engine.storage.code_copies import copy_folders, write_scratch_copy
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runtime.user_code.kept_code import use_copy
+from ripieno.orchestrator.search.trials.function_process import FunctionProcess
+from ripieno.orchestrator.search.trials.objective_loading import FunctionSource
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.storage.code_copies import copy_folders, write_scratch_copy
-from ripieno.orchestrator.user_code.kept_code import use_copy
 from tests.support.digits_runs import StopAfter, open_inline_pool
 from tests.support.edited_project import (
     FILES,

@@ -11,14 +11,14 @@ import pytest
 
 from ripieno.cluster.launchers import LocalProcesses
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.engine_interfaces import Pool
-from ripieno.orchestrator.core.event_and_action_types import Actions, Cause, Counts, EventBatch, Left
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.engine.core.engine_interfaces import Pool
+from ripieno.orchestrator.engine.core.event_and_action_types import Actions, Cause, Counts, EventBatch, Left
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.run_outcome_types import Outcome
-from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 from tests.support.digits_runs import digits_spec
 from tests.support.fork_server import get_fork_server
 

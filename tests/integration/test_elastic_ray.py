@@ -13,7 +13,7 @@ import pytest
 
 from ripieno.cluster.launchers import Member, RayLauncher, ResourceRequest
 from ripieno.cluster.launchers.ray_launcher import PREEMPT_AFTER_S
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     AGGREGATOR,
     Actions,
     Cause,
@@ -23,11 +23,11 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Left,
 )
 from ripieno.orchestrator.errors import NoPlace
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
+from ripieno.orchestrator.runtime.workers.worker_launch import make_ray_pool_opener
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.workers.ray_prestart import Prestart
-from ripieno.orchestrator.workers.worker_launch import make_ray_pool_opener
 from tests.support.ray_cluster import drain, start_ray_cluster
 from tests.support.remote_worker import wait_until
 
@@ -130,7 +130,7 @@ def test_a_run_waits_for_capacity_grows_loses_a_node_and_equals_its_replay(
 
     on_cluster = make_ray_pool_opener(Prestart(cluster.address))
     with monkeypatch.context() as impatient:
-        impatient.setattr("ripieno.orchestrator.workers.worker_launch.get_wait_limit_s", lambda spec: 0.5)
+        impatient.setattr("ripieno.orchestrator.runtime.workers.worker_launch.get_wait_limit_s", lambda spec: 0.5)
         with pytest.raises(NoPlace, match=r" 1 s.*`ripieno resume r`"):
             start(make_spec(tmp_path, epochs=20), open_pool=on_cluster, name="r")
     add_node()

@@ -9,10 +9,10 @@ from ray.util.placement_group import placement_group, placement_group_table, rem
 
 import ripieno
 from ripieno.errors import SpecInvalid
-from ripieno.orchestrator.location.decision import choose_location
-from ripieno.orchestrator.location.entry_points import PYTHON_SEARCH, Call
-from ripieno.orchestrator.running.script_cluster import choose_workers
-from ripieno.orchestrator.worker_pools import worker_demand
+from ripieno.orchestrator.engine.worker_pools import worker_demand
+from ripieno.orchestrator.runs.from_python.script_cluster import choose_workers
+from ripieno.orchestrator.runs.location.decision import choose_location
+from ripieno.orchestrator.runs.location.entry_points import PYTHON_SEARCH, Call
 from tests.support.controller_deployment import eventually
 from tests.support.ray_cluster import start_ray_cluster
 

@@ -14,12 +14,12 @@ import pytest
 from typer.testing import CliRunner
 
 from ripieno.orchestrator.cli import app
-from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import start
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.summary.run_outcome_file import load_outcome
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.engine.journal.file_journal import FileJournal
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener
 from tests.support.resumable_scenario import append_torn_record
 
@@ -33,7 +33,8 @@ def ripieno(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ripieno:
 
     def command(*arguments: str, faults: Faults | None = None) -> tuple[int, str, str]:
         monkeypatch.setattr(
-            "ripieno.orchestrator.running.start_and_resume.make_ray_pool_opener", lambda *_: make_virtual_opener(faults)
+            "ripieno.orchestrator.runs.lifecycle.start_and_resume.make_ray_pool_opener",
+            lambda *_: make_virtual_opener(faults),
         )
         result = CliRunner().invoke(app, [*arguments, "--state", str(tmp_path)], prog_name="ripieno")
         assert result.exception is None or isinstance(result.exception, SystemExit), result.exception

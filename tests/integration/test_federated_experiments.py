@@ -13,10 +13,10 @@ from safetensors.torch import load_file
 import ripieno
 from ripieno import Split
 from ripieno.errors import SourceMissing, SpecInvalid
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running.run_lifecycle import resume, start
-from ripieno.orchestrator.verbs.federate.results.charts import chart_clients
-from ripieno.orchestrator.verbs.federate.results.personal_models import read_personal_value
+from ripieno.orchestrator.federate.results.charts import chart_clients
+from ripieno.orchestrator.federate.results.personal_models import read_personal_value
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.preflight import check
 from tests.support.digits_runs import StopAfter, open_inline_pool
 from tests.support.federated_tasks import Shifted
 

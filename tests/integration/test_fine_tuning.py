@@ -10,9 +10,9 @@ import yaml
 
 import examples.fine_tuning
 from ripieno import Split
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.model_export import export
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.replay.model_export import export
 from tests.support.digits_runs import open_inline_pool
 
 

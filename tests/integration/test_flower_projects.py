@@ -17,13 +17,13 @@ from safetensors.numpy import load_file
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV, ForkServer
 from ripieno.errors import SpecInvalid
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.run_status import read_status
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import resume, start
-from ripieno.orchestrator.verbs.flower.simulation import operations
-from ripieno.orchestrator.verbs.flower.simulation.project_session import CLIENT_MODULE, SERVER_MODULE
-from ripieno.orchestrator.workers import isolated_process
+from ripieno.orchestrator.federate.flower.simulation import operations
+from ripieno.orchestrator.federate.flower.simulation.project_session import CLIENT_MODULE, SERVER_MODULE
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.replay.run_status import read_status
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.workers import isolated_process
 from ripieno.trainers.tasks.flower import app_project
 from tests.e2e.test_manual_commands import follow_tutorial
 from tests.support.digits_runs import StopAfter, open_inline_pool

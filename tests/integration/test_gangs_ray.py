@@ -11,11 +11,11 @@ from ray.cluster_utils import Cluster
 from ray.util import placement_group_table
 
 from ripieno.cluster.launchers import Member, RayLauncher
-from ripieno.orchestrator.core.event_and_action_types import Cause
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import start
-from ripieno.orchestrator.workers.ray_prestart import Prestart
-from ripieno.orchestrator.workers.worker_launch import make_ray_pool_opener
+from ripieno.orchestrator.engine.core.event_and_action_types import Cause
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
+from ripieno.orchestrator.runtime.workers.worker_launch import make_ray_pool_opener
 from tests.integration.test_gangs import Departures, forked, make_spec
 from tests.support.ray_cluster import NODE, start_ray_cluster
 from tests.support.remote_worker import wait_until

@@ -10,11 +10,11 @@ from ripieno import replay, run
 from ripieno.cluster.gpu_count_and_ip import count_local_gpus
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.cli.doctor_cluster_runs import check_cluster
-from ripieno.orchestrator.core.event_and_action_types import Ref, Work
-from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.workers.local_rank_supervision import GangEnded
-from ripieno.orchestrator.workers.multi_rank_worker import Gang
-from ripieno.orchestrator.workers.worker_process_setup import GPU, TaskSettings
+from ripieno.orchestrator.engine.core.event_and_action_types import Ref, Work
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.runtime.workers.local_rank_supervision import GangEnded
+from ripieno.orchestrator.runtime.workers.multi_rank_worker import Gang
+from ripieno.orchestrator.runtime.workers.worker_process_setup import GPU, TaskSettings
 from ripieno.trainers import Context, run_kind
 from tests.integration.test_own_loop_on_gpus import assert_absence_is_cheap_and_harmless
 from tests.support.gpt_task import HangingRank

@@ -18,12 +18,12 @@ from torch.utils.data import Subset
 import ripieno
 from ripieno import Split
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.model_export import export
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.replay.model_export import export
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import SpecInvalid
-from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.trainers import Context, TrainersError
 from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
 from ripieno.trainers.yaml_reader import parse_yaml

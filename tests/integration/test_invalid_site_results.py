@@ -23,7 +23,7 @@ from structlog.testing import capture_logs
 from ripieno.cluster.worker_connections import SessionCredentials, WorkerSession
 from ripieno.cluster.worker_connections.chunked_tensor_transfer import split
 from ripieno.cluster.worker_connections.grpc_settings import PROTOCOL
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     Assignment,
     Cause,
     EventBatch,
@@ -34,9 +34,9 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Result,
     Work,
 )
-from ripieno.orchestrator.journal.record_serialization import encode as journalled
-from ripieno.orchestrator.workers.federated_result_validation import make_result_validator
-from ripieno.orchestrator.workers.worker_main_loop import serve_work
+from ripieno.orchestrator.engine.journal.record_serialization import encode as journalled
+from ripieno.orchestrator.runtime.workers.federated_result_validation import make_result_validator
+from ripieno.orchestrator.runtime.workers.worker_main_loop import serve_work
 from ripieno.protos import ripieno_pb2 as pb
 from ripieno.trainers.tensors.safetensors_encoding import encode
 from tests.contract.test_pools import History

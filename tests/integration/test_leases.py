@@ -12,11 +12,11 @@ import torch
 from safetensors.torch import load_file
 
 from ripieno import Callback
-from ripieno.orchestrator.running.run_lifecycle import resume, start
-from ripieno.orchestrator.strategies.training import lease_messages
-from ripieno.orchestrator.strategies.training.lease_messages import decode_report
-from ripieno.orchestrator.worker_pools.export_storage import ExportStorage
-from ripieno.orchestrator.workers.all_reduce_participant import Member
+from ripieno.orchestrator.engine.worker_pools.export_storage import ExportStorage
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.train.strategy import lease_messages
+from ripieno.orchestrator.train.strategy.lease_messages import decode_report
+from ripieno.orchestrator.train.worker.all_reduce_participant import Member
 from ripieno.trainers.errors import ExchangeAborted
 from tests.integration.test_collective_processes import (
     GENTLE,

@@ -16,9 +16,9 @@ import ripieno
 from ripieno import Split
 from ripieno.data import digits
 from ripieno.lightning import LightningTask
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers import Context
 from ripieno.trainers.model_execution_options import ComputeOptions

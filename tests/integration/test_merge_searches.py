@@ -21,9 +21,9 @@ from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
 import ripieno
 from ripieno import tune
 from ripieno.errors import BadInput, SpecInvalid
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.run_deletion import delete_local_runs
-from ripieno.orchestrator.workers.worker_launch import pack_code
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.run_deletion import delete_local_runs
+from ripieno.orchestrator.runtime.workers.worker_launch import pack_code
 from tests.support.tracked_runs import sqlite_uri
 
 pytestmark = pytest.mark.slow
@@ -38,8 +38,8 @@ UNTRACKED = {"tracking": {"enabled": False}}
 def project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RAY_CHDIR_TO_TRIAL_DIR", "0")  # the trials of a debug run share a process
-    monkeypatch.setattr("ripieno.searching.run", partial(ripieno.run, debug=True))
-    monkeypatch.setattr("ripieno.merge_function.run", run_checked)
+    monkeypatch.setattr("ripieno._api.searching.run", partial(ripieno.run, debug=True))
+    monkeypatch.setattr("ripieno._api.merge_function.run", run_checked)
 
 
 def run_checked(spec, ray_address=None):

@@ -9,9 +9,9 @@ import pytest
 import torch
 
 import ripieno
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.model_export import NotExported, export
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.replay.model_export import NotExported, export
 from ripieno.orchestrator.spec import Spec
 from tests.support.digits_runs import digits_spec, open_inline_pool
 

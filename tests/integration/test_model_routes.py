@@ -14,8 +14,8 @@ import torch
 from safetensors.torch import load_file, save_file
 
 import ripieno
-from ripieno.orchestrator.replay.model_export import NotExported, export
-from ripieno.orchestrator.replay.weight_verification import replay
+from ripieno.orchestrator.runs.replay.model_export import NotExported, export
+from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers.merging.merge_command import Request, run_request
 from ripieno.trainers.weights.model_description import read_description

@@ -10,10 +10,10 @@ import torch
 
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.launchers import LocalProcesses
-from ripieno.orchestrator.core.event_and_action_types import Cause
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.engine.core.event_and_action_types import Cause
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 from ripieno.trainers.devices import occupy_stream
 from ripieno.trainers.errors import BackwardTimeout, ExchangeAborted
 from ripieno.trainers.gradient_exchange import nccl_backend

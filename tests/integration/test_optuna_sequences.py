@@ -10,15 +10,15 @@ from optuna import pruners, samplers
 
 import ripieno
 from ripieno.errors import BadInput, RunFailed
-from ripieno.orchestrator.core.event_and_action_types import Cause, Failure
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.search_objectives.trial_executor import ObjectiveExecutor
+from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure
+from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.engine.worker_pools.executor_interface import MetricsWithReport, WorkFailed
+from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.search.trials.search_trial_worker import build_objective_settings
+from ripieno.orchestrator.search.trials.trial_executor import ObjectiveExecutor
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
-from ripieno.orchestrator.worker_pools.executor_interface import MetricsWithReport, WorkFailed
-from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
-from ripieno.orchestrator.workers.search_trial_worker import build_objective_settings
 from tests.integration.test_search_api import addresses, search  # noqa: F401
 from tests.support.optuna_objectives import discrete, mixed
 from tests.unit.engine.test_objective_search import STARTED

@@ -9,9 +9,9 @@ from torch.utils.data import default_collate
 import ripieno
 from ripieno import Split
 from ripieno.errors import SpecInvalid
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running import client_state_spill
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.lifecycle import client_state_spill
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.preflight import check
 from ripieno.trainers import Context, run_kind
 from tests.support.digits_runs import StopAfter, open_inline_pool
 from tests.support.own_training_tasks import OneStep

@@ -9,24 +9,24 @@ from structlog.testing import capture_logs
 
 import ripieno
 from ripieno import Split
-from ripieno.orchestrator.models.previous_stage_artifacts import map_previous_files
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.artifact_download import download
-from ripieno.orchestrator.replay.stored_run_reader import read_run
-from ripieno.orchestrator.replay.weight_verification import replay, replay_all
-from ripieno.orchestrator.running.debug_run import check_for_debugging
-from ripieno.orchestrator.running.existing_run_detection import SpecMismatch, find_existing_run
-from ripieno.orchestrator.running.multi_stage_run import run_chain
-from ripieno.orchestrator.running.run_lifecycle import resume, start
-from ripieno.orchestrator.simulation import Assumptions, CannotSimulate, simulate_quorums
+from ripieno._shared.run_logging.data_files import WatchedFiles
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder, get_shared_memory_path
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.runs.lifecycle.debug_run import check_for_debugging
+from ripieno.orchestrator.runs.lifecycle.existing_run_detection import SpecMismatch, find_existing_run
+from ripieno.orchestrator.runs.lifecycle.multi_stage_run import run_chain
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.replay.artifact_download import download
+from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+from ripieno.orchestrator.runs.replay.weight_verification import replay, replay_all
+from ripieno.orchestrator.runs.simulation import Assumptions, CannotSimulate, simulate_quorums
+from ripieno.orchestrator.runtime.models.previous_stage_artifacts import map_previous_files
+from ripieno.orchestrator.runtime.verb.data_leakage import warn_about_leakage
+from ripieno.orchestrator.runtime.workers.model_loading import open_previous
 from ripieno.orchestrator.spec import SpecInvalid
-from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
 from ripieno.orchestrator.tracking import FinalRecord
 from ripieno.orchestrator.tracking.dataset_description import describe_datasets
-from ripieno.orchestrator.verbs.common.data_leakage import warn_about_leakage
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
-from ripieno.orchestrator.workers.model_loading import open_previous
-from ripieno.run_logging.data_files import WatchedFiles
 from ripieno.trainers import Context, run_kind
 from ripieno.trainers.tabular_files.prediction_table import decode_table
 from ripieno.trainers.tasks.example_model_inputs import CallUnknown

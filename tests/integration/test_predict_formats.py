@@ -13,10 +13,10 @@ import torch
 
 from ripieno.orchestrator.cli.predict_command import require_new_file
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import resume, start
-from ripieno.orchestrator.verbs.predict.text_output import write_as_text
+from ripieno.orchestrator.merge.predict.text_output import write_as_text
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.trainers.tabular_files.csv_reader import Verbatim, read_delimited
 from tests.support.digits_runs import StopAfter, open_inline_pool
 from tests.support.model_routes import STILL, predict, run

@@ -11,10 +11,10 @@ import torch
 import ripieno
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runtime.workers.multi_rank_worker import Gang
+from ripieno.orchestrator.runtime.workers.worker_process_setup import TaskSettings
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.workers.multi_rank_worker import Gang
-from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 from ripieno.trainers import Context, Split, run_kind, unflatten
 from ripieno.trainers.model_compression.method_interface import CompressionInvalid
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS

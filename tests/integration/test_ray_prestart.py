@@ -10,9 +10,9 @@ import pytest
 import ray
 
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.workers.ray_prestart import Prestart
 from tests.support.remote_worker import wait_until
 
 begin = Prestart.begin  # the original, which conftest.py replaces

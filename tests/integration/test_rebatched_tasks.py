@@ -5,8 +5,8 @@ import torch
 from safetensors.torch import load_file
 
 import ripieno
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers import Context, load_task, run_kind
 from ripieno.trainers.distributed.rank_collectives import Ranks

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.core.engine_interfaces import Pool
+from ripieno.orchestrator.engine.core.engine_interfaces import Pool
 from tests.contract.test_pools import WORKERS, PoolContract
 from tests.support.remote_pool import open_pool
 

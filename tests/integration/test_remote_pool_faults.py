@@ -15,10 +15,10 @@ from ripieno.cluster.launchers import LocalProcesses
 from ripieno.cluster.shared_memory_cleanup import OWNER
 from ripieno.cluster.worker_connections.chunked_tensor_transfer import CHUNK_BYTES
 from ripieno.cluster.worker_connections.grpc_settings import TOKEN_FILE
-from ripieno.orchestrator.core.event_and_action_types import Assignment, Cause, Joined, Left, Place, Result, Work
+from ripieno.orchestrator.engine.core.event_and_action_types import Assignment, Cause, Joined, Left, Place, Result, Work
+from ripieno.orchestrator.engine.storage.run_folder import SHARED_PREFIX
+from ripieno.orchestrator.engine.worker_pools import pending_request_timeouts
 from ripieno.orchestrator.errors import ValueStoreFull
-from ripieno.orchestrator.storage.run_folder import SHARED_PREFIX
-from ripieno.orchestrator.worker_pools import pending_request_timeouts
 from ripieno.protos import ripieno_pb2 as pb
 from tests.contract.test_pools import History
 from tests.support.fork_server import get_fork_server
@@ -191,7 +191,7 @@ def test_the_launcher_is_notified_of_slow_nodes(
     slow = set[str]()
     monkeypatch.setattr(launcher, "avoid_node", slow.add)
     for name, value in (("CHECK_INTERVAL_S", 0.0), ("MIN_RESULTS", 1), ("SLOWDOWN_THRESHOLD", 0.0)):  # whoever answers
-        monkeypatch.setattr(f"ripieno.orchestrator.worker_pools.worker_health_checks.{name}", value)
+        monkeypatch.setattr(f"ripieno.orchestrator.engine.worker_pools.worker_health_checks.{name}", value)
     place.ask(0, "worker-1")
     place.results(0)
     assert slow == {"worker-1"}

@@ -12,10 +12,10 @@ from structlog.testing import capture_logs
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.launchers import RayLauncher
-from ripieno.orchestrator.running.external_program_launch import describe_command_members
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.external_program_launch import describe_command_members
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 from tests.support.fork_server import get_fork_server
 from tests.support.ray_cluster import NODE, start_ray_cluster
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.environment import package_installation
-from ripieno.orchestrator.environment.environment_activation import activate_environment, deactivate_afterwards
-from ripieno.orchestrator.environment.package_installation import PackagesNotInstalled, install_packages
+from ripieno.orchestrator.runtime.environment import package_installation
+from ripieno.orchestrator.runtime.environment.environment_activation import activate_environment, deactivate_afterwards
+from ripieno.orchestrator.runtime.environment.package_installation import PackagesNotInstalled, install_packages
 from ripieno.orchestrator.spec import Spec
 from tests.support.forked_command import start_command
 from tests.support.ray_cluster import start_ray_cluster

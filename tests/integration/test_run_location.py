@@ -22,26 +22,26 @@ from typer.testing import CliRunner
 import ripieno
 from ripieno import tune
 from ripieno.orchestrator.cli import app
-from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.client.credentials_file import Access
-from ripieno.orchestrator.client.script_access import ScriptAccess
-from ripieno.orchestrator.location.decision import choose_location
-from ripieno.orchestrator.location.entry_points import PYTHON_RUN, RUN_SPEC, Call
-from ripieno.orchestrator.preflight.locate_spec import locate_spec
-from ripieno.orchestrator.preflight.validate_spec import check_statically, is_piped
-from ripieno.orchestrator.running import run_lifecycle
-from ripieno.orchestrator.running.debug_run import debug_run
-from ripieno.orchestrator.running.start_and_resume import launch_run
+from ripieno.orchestrator.engine.storage.mlflow_uris import choose_registry
+from ripieno.orchestrator.runs.client.controller_client import Client
+from ripieno.orchestrator.runs.client.credentials_file import Access
+from ripieno.orchestrator.runs.client.script_access import ScriptAccess
+from ripieno.orchestrator.runs.lifecycle import run_lifecycle
+from ripieno.orchestrator.runs.lifecycle.debug_run import debug_run
+from ripieno.orchestrator.runs.lifecycle.start_and_resume import launch_run
+from ripieno.orchestrator.runs.location.decision import choose_location
+from ripieno.orchestrator.runs.location.entry_points import PYTHON_RUN, RUN_SPEC, Call
+from ripieno.orchestrator.runs.preflight.locate_spec import locate_spec
+from ripieno.orchestrator.runs.preflight.validate_spec import check_statically, is_piped
+from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.mlflow_uris import choose_registry
 from ripieno.orchestrator.tracking.code_record import PACKAGES, RECORD, CodeRecord
 from ripieno.orchestrator.tracking.mlflow_destination import EXPORT_CLUSTER_VARIABLE
-from ripieno.orchestrator.workers.ray_prestart import Prestart
 from tests.support.tracked_runs import sqlite_uri
 
 pytestmark = pytest.mark.slow
 
-START = "ripieno.orchestrator.running.start_and_resume"
+START = "ripieno.orchestrator.runs.lifecycle.start_and_resume"
 TASK = "tests.support.logging_task:Buggy"
 TRAIN = {"task": TASK, "train": {"workers": 1, "epochs": 1}}
 RAY, TRACKING, EXPERIMENT = "RAY_ADDRESS", "MLFLOW_TRACKING_URI", "MLFLOW_EXPERIMENT_NAME"
@@ -133,7 +133,7 @@ def store_run(spec, name):
 def locate(stored, monkeypatch, capsys):
     """A function that calls an entry point, and returns its run's settings by variable, and its warnings."""
     shutil.copytree(stored, "runs")
-    monkeypatch.setattr("ripieno.orchestrator.preflight.check", lambda source, *_: check_statically(source))
+    monkeypatch.setattr("ripieno.orchestrator.runs.preflight.check", lambda source, *_: check_statically(source))
     monkeypatch.setattr(Prestart, "begin", lambda *_: None)
     monkeypatch.setattr(f"{START}.check_tracking", lambda *_: "")
     monkeypatch.setattr(f"{START}.launch_run", reach)

@@ -6,9 +6,9 @@ import shutil
 import pytest
 import yaml
 
-from ripieno.orchestrator.journal.records import Resumed
-from ripieno.orchestrator.replay.stored_run_reader import read_run
-from ripieno.orchestrator.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.engine.journal.records import Resumed
+from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from tests.support import standin
 from tests.support.device_tasks import KILL_ENGINE, LOG
 from tests.support.ray_cluster import NODE, start_ray_cluster

@@ -18,18 +18,25 @@ from ripieno.cluster.launchers import LocalProcesses, Member
 from ripieno.cluster.launchers.launcher_interface import Watcher
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections.connected_worker_state import Peer, Stream
-from ripieno.orchestrator.core.engine_interfaces import Pool
-from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, Actions, EventBatch, Joined, Left, Result
-from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.journal.records import Snapshot, Started
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.engine.core.engine_interfaces import Pool
+from ripieno.orchestrator.engine.core.event_and_action_types import (
+    AGGREGATOR,
+    Actions,
+    EventBatch,
+    Joined,
+    Left,
+    Result,
+)
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.journal.records import Snapshot, Started
+from ripieno.orchestrator.engine.storage.file_store import Storage
+from ripieno.orchestrator.engine.storage.run_folder import get_shared_memory_path
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.runtime.workers.worker_launch import OpenPool, open_remote_pool
+from ripieno.orchestrator.runtime.workers.worker_main_loop import WorkerSettings
 from ripieno.orchestrator.spec import Spec, Times
-from ripieno.orchestrator.storage.file_store import Storage
-from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
-from ripieno.orchestrator.summary.run_outcome_types import Outcome
-from ripieno.orchestrator.workers.worker_launch import OpenPool, open_remote_pool
-from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings
 from ripieno.protos.ripieno_pb2 import Chunk
 from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 from tests.support.digits_task import Digits

@@ -10,7 +10,7 @@ import mlflow
 import pytest
 from mlflow import MlflowClient
 
-from ripieno.orchestrator.external_programs.script_hooks import add_script_hooks
+from ripieno.orchestrator.scripts.launch.script_hooks import add_script_hooks
 from tests.support.forked_command import start_command
 from tests.support.tracked_runs import only_run, sqlite_uri
 

@@ -11,8 +11,8 @@ import pytest
 
 import ripieno
 from ripieno.errors import BadInput, SpecInvalid
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.replay.weight_verification import replay
 from tests.compat.public_surface import invoke
 from tests.integration.test_objective_processes import search as search_in_processes  # noqa: F401
 from tests.support import optuna_objectives
@@ -29,9 +29,10 @@ def addresses(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     asked = []
     monkeypatch.setattr(
-        "ripieno.searching.run", lambda spec, ray_address: asked.append(ray_address) or ripieno.run(spec, debug=True)
+        "ripieno._api.searching.run",
+        lambda spec, ray_address: asked.append(ray_address) or ripieno.run(spec, debug=True),
     )
-    monkeypatch.setattr("ripieno.orchestrator.verbs.search.results.tables.draw_charts", lambda charts, _: [*charts])
+    monkeypatch.setattr("ripieno.orchestrator.search.results.tables.draw_charts", lambda charts, _: [*charts])
     return asked
 
 

@@ -6,13 +6,13 @@ from shutil import rmtree
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import EventBatch
-from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.quorum import make_quorum
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch
+from ripieno.orchestrator.engine.journal.file_journal import FileJournal
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.train.backup_workers import make_quorum
 from tests.integration.test_objective_processes import open_pool
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener
 from tests.support.search_objectives import compute_loss, read_notes
@@ -20,16 +20,14 @@ from tests.support.trial_tables import read_trials
 from tests.unit.engine.test_objective_search import describe
 from tests.unit.engine.test_search_run import search_spec
 
-SEARCHING = "ripieno.orchestrator.searching"
+METHODS = "ripieno.orchestrator.search.methods"
 SPACE = {"optimizer.lr": {"log": [0.01, 0.3]}, "model.width": {"choice": [4, 16]}}
 
 
 def change_samplers(patch):
-    patch.setattr(
-        f"{SEARCHING}.samplers._ask_optuna", lambda sampler, space, history: space.sample(Random(len(history)))
-    )
-    for module in ("search_space", "autohas_policy"):
-        patch.setattr(f"{SEARCHING}.{module}.exp", lambda x: math.nextafter(math.exp(x), 0))
+    patch.setattr(f"{METHODS}.samplers._ask_optuna", lambda sampler, space, history: space.sample(Random(len(history))))
+    for module in ("ripieno.orchestrator.engine.spaces.search_space", f"{METHODS}.autohas_policy"):
+        patch.setattr(f"{module}.exp", lambda x: math.nextafter(math.exp(x), 0))
 
 
 @pytest.mark.parametrize(

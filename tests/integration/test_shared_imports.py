@@ -12,7 +12,7 @@ from threadpoolctl import threadpool_info
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
-from ripieno.orchestrator.workers.python_hash_seed import is_command
+from ripieno.orchestrator.runtime.workers.python_hash_seed import is_command
 from tests.support.digits_task import Digits
 
 WRITER = """
@@ -28,11 +28,11 @@ from mlflow.models import ModelSignature
 
 COMMAND = """
 import sys
-from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed, init_command
+from ripieno.orchestrator.runtime.workers.python_hash_seed import get_hash_seed, init_command
 init_command()
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.runtime_environment import RunEnvironment
-from ripieno.orchestrator.workers import ray_prestart
+from ripieno.orchestrator.runtime.workers import ray_prestart
 if sys.argv[1:]:  # as for a spec from a pipe, which rules out a restart
     RunEnvironment({"PYTHONHASHSEED": sys.argv[1]}, key="key").activate()
 ray_prestart.WORKER_MODULES = ()

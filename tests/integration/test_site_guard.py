@@ -16,17 +16,17 @@ from torch import nn
 from ripieno import Task
 from ripieno.cluster.worker_connections import WorkerSession
 from ripieno.cluster.worker_connections.outgoing_grpc_stream import Uplink
-from ripieno.orchestrator.core.event_and_action_types import FLOWER_ROUND, PREVIOUS, WORKER, Place, Ref, Work
+from ripieno.orchestrator.engine.core.event_and_action_types import FLOWER_ROUND, PREVIOUS, WORKER, Place, Ref, Work
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.sites.site_config import SiteConfig
-from ripieno.orchestrator.sites.site_errors import CannotJoin
-from ripieno.orchestrator.sites.site_process import join
+from ripieno.orchestrator.federate.sites.site_config import SiteConfig
+from ripieno.orchestrator.federate.sites.site_errors import CannotJoin
+from ripieno.orchestrator.federate.sites.site_process import join
+from ripieno.orchestrator.federate.strategy.client_evaluation import build_evaluation_params
+from ripieno.orchestrator.federate.strategy.settings_and_metrics import build_local_params
+from ripieno.orchestrator.federate.verb_definition import build_preparation, build_settings
+from ripieno.orchestrator.runtime.workers.federated_result_validation import make_result_validator
+from ripieno.orchestrator.runtime.workers.worker_process_setup import SERVES_GUARDED_SITES, TaskSettings
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.verbs.federate.strategy.client_evaluation import build_evaluation_params
-from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import build_local_params
-from ripieno.orchestrator.verbs.federate.verb_definition import build_preparation, build_settings
-from ripieno.orchestrator.workers.federated_result_validation import make_result_validator
-from ripieno.orchestrator.workers.worker_process_setup import SERVES_GUARDED_SITES, TaskSettings
 from ripieno.protos import ripieno_pb2 as pb
 from ripieno.trainers import KINDS, Context
 from ripieno.trainers.operations.federate.local_client_training import LocalUpdateParams

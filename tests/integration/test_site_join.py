@@ -20,12 +20,12 @@ from ripieno.cluster.certificates import init_certificates
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.worker_connections import Address
 from ripieno.cluster.worker_connections.federated_site_authentication import Sites
-from ripieno.orchestrator.core.event_and_action_types import Assignment, Joined, Left, Place, Ref, Result, Work
-from ripieno.orchestrator.sites.site_config import SiteConfig
-from ripieno.orchestrator.sites.site_errors import CannotJoin, ServerUnreachable, SiteRejected
-from ripieno.orchestrator.sites.site_process import join
-from ripieno.orchestrator.workers.federated_result_validation import make_result_validator
-from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
+from ripieno.orchestrator.engine.core.event_and_action_types import Assignment, Joined, Left, Place, Ref, Result, Work
+from ripieno.orchestrator.federate.sites.site_config import SiteConfig
+from ripieno.orchestrator.federate.sites.site_errors import CannotJoin, ServerUnreachable, SiteRejected
+from ripieno.orchestrator.federate.sites.site_process import join
+from ripieno.orchestrator.runtime.workers.federated_result_validation import make_result_validator
+from ripieno.orchestrator.runtime.workers.worker_process_setup import TaskSettings
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, encode
 from tests.contract.test_pools import History

@@ -6,7 +6,7 @@ from dataclasses import asdict
 import pytest
 import torch
 
-from ripieno.behaviors import BEHAVIOR, FIRST_BEHAVIOR
+from ripieno._shared.behaviors import BEHAVIOR, FIRST_BEHAVIOR
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.trainers import Context, load_task
 from ripieno.trainers.model_execution_options import ComputeOptions, HookOptions, LoaderOptions

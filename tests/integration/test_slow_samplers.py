@@ -11,10 +11,10 @@ import optuna
 import pytest
 
 import ripieno
-from ripieno.orchestrator.preflight.validate_spec import check_statically
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running import choice_threads, run_lifecycle
-from ripieno.orchestrator.searching import samplers
+from ripieno.orchestrator.runs.lifecycle import choice_threads, run_lifecycle
+from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.search.methods import samplers
 from tests.integration.test_objective_processes import open_pool
 from tests.integration.test_optuna_sequences import summarize
 from tests.support.optuna_objectives import discrete, mixed
@@ -53,9 +53,9 @@ def observers(tmp_path, monkeypatch):
 
     observers = []
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("ripieno.searching.run", run)
-    monkeypatch.setattr("ripieno.run_functions.resume", resume)
-    monkeypatch.setattr("ripieno.orchestrator.verbs.search.results.tables.draw_charts", lambda charts, _: [*charts])
+    monkeypatch.setattr("ripieno._api.searching.run", run)
+    monkeypatch.setattr("ripieno._api.run_functions.resume", resume)
+    monkeypatch.setattr("ripieno.orchestrator.search.results.tables.draw_charts", lambda charts, _: [*charts])
     monkeypatch.setattr(choice_threads, "PATIENCE_S", 0.0)  # almost every choice is pending at first
     return observers
 
@@ -72,7 +72,7 @@ def run_search(gate, observers, crashes, *arguments, **options):
         observers.append(CrashWhilePending(gate, batches=0 if crashes == "at once" else 2))
         with pytest.raises(Crash):
             ripieno.search(*arguments, workers=2, **options)
-        ripieno.run_functions.resume("last")
+        ripieno._api.run_functions.resume("last")
     else:
         ripieno.search(*arguments, workers=2, **options)
     result = ripieno.SearchResult.load("last")

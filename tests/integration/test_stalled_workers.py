@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from tests.integration.test_collective_processes import GENTLE, WIDE, Watcher, Workers, make_spec, require_replay
 from tests.support.digits_task import MixedDigits

@@ -7,8 +7,8 @@ import pytest
 from structlog.testing import capture_logs
 
 import ripieno
-from ripieno.orchestrator.preflight.validate_spec import check_statically
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
 from tests.integration.test_objective_processes import open_pool, search  # noqa: F401
 
 
@@ -22,7 +22,9 @@ def test_the_changed_value_is_named_once_in_the_log_the_summary_and_a_warning(tm
         return loss
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("ripieno.searching.run", lambda spec, **_: start(check_statically(spec), open_pool=open_pool))
+    monkeypatch.setattr(
+        "ripieno._api.searching.run", lambda spec, **_: start(check_statically(spec), open_pool=open_pool)
+    )
     with pytest.warns(UserWarning, match="`lowest`") as caught, capture_logs() as log:
         result = ripieno.search(objective, study=optuna.create_study(), trials=3, tracking={"enabled": False})
     for texts in (log, result.outcome.rows, caught):

@@ -10,9 +10,9 @@ import pytest
 
 import ripieno
 from ripieno.errors import OrderRefused
-from ripieno.orchestrator.preflight.validate_spec import check_statically
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running import order_inbox, order_sending, run_lifecycle
+from ripieno.orchestrator.runs.lifecycle import order_inbox, order_sending, run_lifecycle
+from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
+from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.spec import Search
 from tests.integration.test_objective_processes import open_pool
 from tests.support.tracked_runs import until
@@ -60,9 +60,9 @@ def owner(tmp_path, monkeypatch):
 
     owner = Owner()
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("ripieno.searching.run", run)
-    monkeypatch.setattr("ripieno.orchestrator.verbs.search.results.tables.draw_charts", lambda charts, _: [*charts])
-    monkeypatch.setattr("ripieno.orchestrator.verbs.search.strategy.objective_function_search.PROGRESS_S", 0.1)
+    monkeypatch.setattr("ripieno._api.searching.run", run)
+    monkeypatch.setattr("ripieno.orchestrator.search.results.tables.draw_charts", lambda charts, _: [*charts])
+    monkeypatch.setattr("ripieno.orchestrator.search.strategy.objective_function_search.PROGRESS_S", 0.1)
     monkeypatch.setattr(order_sending, "ANSWER_S", 0.0)  # the owner acts on the engine's own thread
     return owner
 
@@ -216,7 +216,7 @@ def test_finalists_are_repeated_with_the_next_seeds(kind):
 def test_tune_gets_the_result_and_checkpoint_at_which_an_order_stops_a_trial(owner, monkeypatch, tmp_path, order):
     from ripieno import tune
 
-    monkeypatch.setattr("ripieno.orchestrator.verbs.search.strategy.objective_function_search.PROGRESS_S", 600)
+    monkeypatch.setattr("ripieno.orchestrator.search.strategy.objective_function_search.PROGRESS_S", 600)
     owner.state = tmp_path / "results/sweep"
     saves = []
 

@@ -7,11 +7,11 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from ripieno.orchestrator.core.event_and_action_types import RESIDENT, Cause, Work
-from ripieno.orchestrator.preflight.validate_spec import check
+from ripieno.orchestrator.engine.core.event_and_action_types import RESIDENT, Cause, Work
+from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.runs.preflight.validate_spec import check
 from ripieno.orchestrator.spec.validation_errors import SpecInvalid
-from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.workers.all_reduce_participant import Member
+from ripieno.orchestrator.train.worker.all_reduce_participant import Member
 from ripieno.trainers import Context, load_task, run_kind
 from ripieno.trainers.aggregation.scaffold import Scaffold
 from tests.integration.test_step_hooks import ADAMW, DIGITS, FEDERATE, TRAIN, iter_plain_steps, make_spec, run

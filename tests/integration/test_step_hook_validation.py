@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from ripieno.orchestrator.preflight.validate_spec import check
+from ripieno.orchestrator.runs.preflight.validate_spec import check
 from ripieno.orchestrator.spec.validation_errors import SpecInvalid
 from tests.integration.test_step_hooks import DIGITS, DROPPING, FEDERATE, SEARCH, TRAIN, make_spec
 from tests.support.digits_task import Digits

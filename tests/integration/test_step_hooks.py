@@ -12,13 +12,13 @@ from safetensors.torch import load_file
 from torch import nn
 
 from ripieno import Split, Step, Task
-from ripieno.orchestrator.html_report.chart_data import read_history
-from ripieno.orchestrator.html_report.run_charts_and_metrics import chart_hooks
-from ripieno.orchestrator.preflight.validate_spec import check
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.runs.html_report.chart_data import read_history
+from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import chart_hooks
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.preflight.validate_spec import check
+from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
 from ripieno.trainers import Context, load_task, run_kind
 from ripieno.trainers.hooks.dynamic_sparse_training import apportion
 from ripieno.trainers.rng_seeding import derive_seed

@@ -14,21 +14,21 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
 from ripieno import SearchResult, Task
-from ripieno.orchestrator.core.event_and_action_types import EventBatch
-from ripieno.orchestrator.preflight.option_conflicts import validate_spec
-from ripieno.orchestrator.replay.model_export import export
-from ripieno.orchestrator.running.run_lifecycle import resume, start
-from ripieno.orchestrator.searching.autohas_policy import Policy, rank
-from ripieno.orchestrator.searching.space_discretization import Category
+from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch
+from ripieno.orchestrator.engine.spaces.space_discretization import Category
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.preflight.option_conflicts import validate_spec
+from ripieno.orchestrator.runs.replay.model_export import export
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
+from ripieno.orchestrator.runtime.workers.work_item_execution import make_executor
+from ripieno.orchestrator.search.autohas.strategy import supernet_search
+from ripieno.orchestrator.search.methods.autohas_policy import Policy, rank
+from ripieno.orchestrator.search.verb_definition import SEARCH
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.search.strategy import supernet_search
-from ripieno.orchestrator.verbs.search.verb_definition import SEARCH
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
-from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
-from ripieno.orchestrator.workers.work_item_execution import make_executor
 from ripieno.trainers import Context, Split, load_task, run_kind
 from ripieno.trainers.models.supernet_module import Supernet
 from ripieno.trainers.rng_seeding import derive_seed

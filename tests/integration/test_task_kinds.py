@@ -19,7 +19,7 @@ from scipy.special import softmax
 import ripieno
 from ripieno import Split
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.orchestrator.replay.model_export import export
+from ripieno.orchestrator.runs.replay.model_export import export
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.orchestrator.tracking import mlflow_writer_connection
 from tests.integration.test_model_routes import files, make_request  # noqa: F401

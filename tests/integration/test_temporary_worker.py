@@ -9,15 +9,15 @@ import pytest
 import ray
 
 from ripieno.cluster.launchers import connect_to_ray
-from ripieno.orchestrator.core.event_and_action_types import Cause, Failure
+from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure
+from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.errors import NoPlace
+from ripieno.orchestrator.runtime.workers import temporary_worker
+from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
+from ripieno.orchestrator.runtime.workers.resource_reservations import NODES_VARIABLE
+from ripieno.orchestrator.runtime.workers.temporary_worker import launch_single_worker
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking import model_export_on_worker
-from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.workers import temporary_worker
-from ripieno.orchestrator.workers.ray_prestart import Prestart
-from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE
-from ripieno.orchestrator.workers.temporary_worker import launch_single_worker
 from tests.support.fork_server import get_fork_server
 
 SPEC = {"task": "tests.support.digits_task:Digits", "train": {"workers": 1}, "threads": 1}

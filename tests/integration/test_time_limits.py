@@ -10,8 +10,7 @@ import pytest
 from ripieno import tune
 from ripieno.cluster.certificates import ca_folder, key_and_certificate_generation, tls_identity
 from ripieno.cluster.worker_connections import worker_side_client
-from ripieno.orchestrator.client.credentials_file import ControllerUnreachable
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     COMMAND,
     Assignment,
     Cause,
@@ -23,39 +22,41 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Result,
     Work,
 )
+from ripieno.orchestrator.engine.storage import file_store
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.worker_pools.command_hang_detection import SILENCE, HangDetector
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency
+from ripieno.orchestrator.engine.worker_pools.pending_request_timeouts import OutstandingAssignments
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.engine.worker_pools.worker_health_checks import DECAY_S, SilenceDetector
 from ripieno.orchestrator.errors import LoopError, RunFailed
-from ripieno.orchestrator.external_programs import node_processes
-from ripieno.orchestrator.own_loop.ranks import default_process_group, rank_state
-from ripieno.orchestrator.running import controller_attachment
-from ripieno.orchestrator.running.script_runs import ATTACH_PATIENCE_S
-from ripieno.orchestrator.search_objectives import function_process, optuna_storage_views
-from ripieno.orchestrator.searching.advisor_interface import AdvisedRun, Request
-from ripieno.orchestrator.sites import site_process
-from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.external_program_section import Command
-from ripieno.orchestrator.storage import file_store
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.strategies.training.control_batches import FIRST_TIMEOUT_S
-from ripieno.orchestrator.strategies.training.process_group_membership import EXCLUDED_S
-from ripieno.orchestrator.tune_adapter import tune_advisor, tuner_settings
-from ripieno.orchestrator.verbs.command.gang_launch_and_restart import (
+from ripieno.orchestrator.federate.sites import site_process
+from ripieno.orchestrator.runs.client import controller_attachment
+from ripieno.orchestrator.runs.client.credentials_file import ControllerUnreachable
+from ripieno.orchestrator.runs.from_python.script_runs import ATTACH_PATIENCE_S
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.scripts.command.gang_launch_and_restart import (
     FAULTS_FORGOTTEN_S,
     FREE_RETRIES,
     HEALTHY_S,
     MAX_LOSSES,
 )
-from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import (
+from ripieno.orchestrator.scripts.launch import node_processes
+from ripieno.orchestrator.scripts.ranks import default_process_group, rank_state
+from ripieno.orchestrator.search.methods.advisor_interface import AdvisedRun, Request
+from ripieno.orchestrator.search.strategy.checkpointed_trial_training import (
     MIN_TIMEOUT_S,
     SegmentQueue,
     TrainingSegment,
 )
-from ripieno.orchestrator.verbs.search.strategy.objective_function_search import PROGRESS_S, WORKER_SLACK_S
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.worker_pools.command_hang_detection import SILENCE, HangDetector
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency
-from ripieno.orchestrator.worker_pools.pending_request_timeouts import OutstandingAssignments
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
-from ripieno.orchestrator.worker_pools.worker_health_checks import DECAY_S, SilenceDetector
+from ripieno.orchestrator.search.strategy.objective_function_search import PROGRESS_S, WORKER_SLACK_S
+from ripieno.orchestrator.search.trials import function_process
+from ripieno.orchestrator.search.trials.optuna import optuna_storage_views
+from ripieno.orchestrator.search.tune import tune_advisor, tuner_settings
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.external_program_section import Command
+from ripieno.orchestrator.train.strategy.control_batches import FIRST_TIMEOUT_S
+from ripieno.orchestrator.train.strategy.process_group_membership import EXCLUDED_S
 from tests.support.virtual_all_reduce import Simulation, make_latency, make_spec
 from tests.support.virtual_clock import VirtualClock
 from tests.unit.strategies.test_command import Gang

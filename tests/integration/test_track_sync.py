@@ -11,17 +11,17 @@ import pytest
 from mlflow import MlflowClient
 
 from ripieno.cluster.forkserver import Child
-from ripieno.orchestrator.journal.code_version import get_code_version
-from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.journal.records import Ended, Record, Started
-from ripieno.orchestrator.replay.journal_replay import replay_actions
-from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.engine.journal.code_version import get_code_version
+from ripieno.orchestrator.engine.journal.file_journal import FileJournal
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.journal.records import Ended, Record, Started
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.replay.journal_replay import replay_actions
+from ripieno.orchestrator.runs.replay.mlflow_sync import sync_tracking
+from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.tracking import load_final, mlflow_writer_connection
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool
 from tests.support.tracked_runs import expected_points, only_run, sqlite_uri, stored_points
 

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 from mlflow import MlflowClient
 
-from ripieno.orchestrator.models.stored_trials import read_stored_trials
-from ripieno.orchestrator.preflight.validate_spec import check_statically
-from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
-from ripieno.orchestrator.running.run_lifecycle import resume, start
-from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
+from ripieno.orchestrator.runs.replay.mlflow_sync import sync_tracking
+from ripieno.orchestrator.runtime.models.stored_trials import read_stored_trials
 from ripieno.orchestrator.tracking import ChildRun
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.tracking.trial_backlog import TrialBacklog
@@ -65,9 +65,9 @@ if __name__ == "__main__":
 ENGINE = """
 import sys
 from ripieno.cluster.launchers import LocalProcesses
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.workers.worker_launch import open_remote_pool
+from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 start(Spec.model_validate_json(sys.argv[1]), open_pool=lambda *a: open_remote_pool(*a, LocalProcesses()), name="a")
 """
 
@@ -159,7 +159,7 @@ def test_a_killed_trial_keeps_its_run_and_repeats_no_step(client, tmp_path):
 @pytest.mark.parametrize("is_shared", [True, False])
 def test_a_tune_trial_has_its_curves_and_one_copy_of_its_checkpoint(client, tmp_path, monkeypatch, is_shared):
     from ripieno import tune
-    from ripieno.orchestrator.tune_adapter.trial_session import TrialSession
+    from ripieno.orchestrator.search.tune.trial_session import TrialSession
 
     monkeypatch.setenv("RAY_CHDIR_TO_TRIAL_DIR", "0")  # the trials of a debug run share this process
     monkeypatch.setenv("MLFLOW_TRACKING_URI", client.tracking_uri)

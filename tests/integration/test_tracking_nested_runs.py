@@ -14,13 +14,13 @@ import pytest
 from mlflow import MlflowClient
 from mlflow.entities import Run
 
-from ripieno.orchestrator.journal import record_serialization
+from ripieno.orchestrator.engine.journal import record_serialization
+from ripieno.orchestrator.runtime.result_files.final_results_payload import CHILD
+from ripieno.orchestrator.runtime.result_files.run_id_file import load_identity
 from ripieno.orchestrator.tracking import ChildRun, Destination, FinalRecord, Tracker
-from ripieno.orchestrator.tracking.final_results_payload import CHILD
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun, open_run
 from ripieno.orchestrator.tracking.mlflow_writer_connection import Hello
 from ripieno.orchestrator.tracking.nested_mlflow_runs import TrialRuns
-from ripieno.orchestrator.tracking.run_id_file import load_identity
 from tests.support.tracked_runs import STARTED_MS, plain_rounds, sqlite_uri, started, stored_points, track, until
 
 pytestmark = pytest.mark.usefixtures("forked_writers")

@@ -17,10 +17,10 @@ from pathlib import Path
 import pytest
 from mlflow import MlflowClient
 
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch, Row
+from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch, Row
+from ripieno.orchestrator.runtime.result_files.run_id_file import load_identity
 from ripieno.orchestrator.tracking import Destination, FinalRecord, Tracker
 from ripieno.orchestrator.tracking.mlflow_tracker import HAND_OVER_ENTRIES, LOG
-from ripieno.orchestrator.tracking.run_id_file import load_identity
 from tests.support.mlflow_server import MlflowServer
 from tests.support.tracked_runs import (
     History,

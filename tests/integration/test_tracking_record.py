@@ -13,15 +13,15 @@ import torch
 from mlflow import MlflowClient
 from safetensors.torch import load_file
 
+from ripieno._shared.run_logging import log_to
 from ripieno.cluster.text_sanitizing import SECRETS_ENV
-from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
-from ripieno.orchestrator.running.multi_stage_run import run_chain
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.engine.storage.user_logged_data import UserLog
+from ripieno.orchestrator.runs.lifecycle.multi_stage_run import run_chain
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.replay.mlflow_sync import sync_tracking
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.user_logged_data import UserLog
 from ripieno.orchestrator.tracking.dataset_comparison import compare_datasets
 from ripieno.orchestrator.tracking.mlflow_queries import fetch_model
-from ripieno.run_logging import log_to
 from tests.support.digits_runs import open_inline_pool
 from tests.support.forked_command import start_command
 from tests.support.mlflow_server import MlflowServer

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from ripieno.orchestrator.running import final_status_reporting
-from ripieno.orchestrator.running.run_lifecycle import start
-from ripieno.orchestrator.running.run_plan_preview import plan_run
-from ripieno.orchestrator.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.runs.lifecycle import final_status_reporting
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_plan_preview import plan_run
+from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from tests.support.digits_runs import digits_spec, open_inline_pool
 
 pytestmark = pytest.mark.usefixtures("forked_writers")

@@ -15,16 +15,16 @@ from safetensors.torch import load_file
 from typer.testing import CliRunner
 
 from ripieno.orchestrator.cli import app
-from ripieno.orchestrator.client.submission import draft_runs, prepare_submission
-from ripieno.orchestrator.location.decision import choose_location
-from ripieno.orchestrator.location.entry_points import RUN_SPEC, STORED_RUN, Call
-from ripieno.orchestrator.models.model_reference_resolution import SourceMissing, find_models
+from ripieno.orchestrator.engine.storage.mlflow_uris import choose_registry
+from ripieno.orchestrator.runs.client.submission import draft_runs, prepare_submission
+from ripieno.orchestrator.runs.location.decision import choose_location
+from ripieno.orchestrator.runs.location.entry_points import RUN_SPEC, STORED_RUN, Call
+from ripieno.orchestrator.runtime.models.model_reference_resolution import SourceMissing, find_models
+from ripieno.orchestrator.runtime.result_files.run_id_file import load_identity
+from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.mlflow_uris import choose_registry
-from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.tracking.access_problems import TrackingRefused
 from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking
-from ripieno.orchestrator.tracking.run_id_file import load_identity
 from tests.support.mlflow_server import MlflowServer
 from tests.support.tracked_runs import only_run, sqlite_uri, stored_points, until
 from tests.support.unity_catalog import install_catalog

@@ -8,8 +8,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from mlflow import MlflowClient
 
+from ripieno.orchestrator.engine.storage.user_logged_data import UserLog
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.user_logged_data import UserLog
 from ripieno.orchestrator.tracking import Destination, FinalRecord, Tracker
 from ripieno.orchestrator.tracking.access_problems import ExperimentDeleted
 from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking

@@ -10,11 +10,11 @@ import mlflow
 import pytest
 from mlflow import MlflowClient
 
-from ripieno.orchestrator.storage.code_copies import add_version, copy_folders
-from ripieno.orchestrator.storage.git_status import COMMIT_ENV
+from ripieno.orchestrator.engine.storage.code_copies import add_version, copy_folders
+from ripieno.orchestrator.engine.storage.git_status import COMMIT_ENV
+from ripieno.orchestrator.runtime.result_files.run_id_file import load_identity
 from ripieno.orchestrator.tracking import Destination, FinalRecord, Tracker
 from ripieno.orchestrator.tracking.params_and_tags import QUEUE_TAGS_ENV, encode_queue_tags, get_start_ms
-from ripieno.orchestrator.tracking.run_id_file import load_identity
 from tests.support.fork_server import get_fork_server
 from tests.support.forked_command import Command
 from tests.support.tracked_runs import (

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from mlflow import MlflowClient
 
-from ripieno.orchestrator.location.decision import choose_location
-from ripieno.orchestrator.location.entry_points import PYTHON_RUN, Call
-from ripieno.orchestrator.location.mlflow_settings import ENCLOSING_RUN_VARIABLE
-from ripieno.orchestrator.preflight.validate_spec import check_statically
-from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.location.decision import choose_location
+from ripieno.orchestrator.runs.location.entry_points import PYTHON_RUN, Call
+from ripieno.orchestrator.runs.location.mlflow_settings import ENCLOSING_RUN_VARIABLE
+from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
+from ripieno.orchestrator.runs.replay.mlflow_sync import sync_tracking
 from tests.integration.test_command_search_libraries import read_table
 from tests.integration.test_objective_processes import open_pool
 from tests.integration.test_tracking_nested_runs import nested
@@ -141,8 +141,8 @@ def test_a_run_inside_a_command_follows_it_unless_its_spec_chooses(monkeypatch, 
 def test_a_scripts_calls_choose_the_server_experiment_and_parent(client):
     script = """
 import json, mlflow
-from ripieno.orchestrator.location.entry_points import PYTHON_TUNE, Call
-from ripieno.orchestrator.preflight.locate_spec import locate_spec
+from ripieno.orchestrator.runs.location.entry_points import PYTHON_TUNE, Call
+from ripieno.orchestrator.runs.preflight.locate_spec import locate_spec
 def find_script_tracking():
     return locate_spec(Call(PYTHON_TUNE), {})[0].data["tracking"]
 mlflow.set_tracking_uri("sqlite:///mlflow.db")

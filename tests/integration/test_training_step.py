@@ -7,8 +7,8 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import ripieno
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
 from ripieno.trainers import Context, run_kind
 from ripieno.trainers.model_execution_options import ComputeOptions
 from tests.support.digits_runs import open_inline_pool

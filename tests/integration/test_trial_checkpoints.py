@@ -16,17 +16,17 @@ import pytest
 
 from ripieno.cluster.launchers.local_launcher import LocalProcesses
 from ripieno.cluster.log_streaming import OUTPUT_ENV
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.tensor_store.saved_checkpoints import CheckpointReplaced, copy_saved_checkpoint
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.replay.restore_backup import fetch_run
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import WarningLog, resume, start
-from ripieno.orchestrator.running.worker_log_collection import RunOutput
-from ripieno.orchestrator.search_objectives.checkpoint_transfer import CheckpointClient, _Channel
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import WarningLog, resume, start
+from ripieno.orchestrator.runs.lifecycle.worker_log_collection import RunOutput
+from ripieno.orchestrator.runs.replay.restore_backup import fetch_run
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.workers.worker_launch import describe_members, open_remote_pool
+from ripieno.orchestrator.search.strategy.objective_function_search import ObjectiveTrials
+from ripieno.orchestrator.search.trials.checkpoint_transfer import CheckpointClient, _Channel
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.tensor_store.saved_checkpoints import CheckpointReplaced, copy_saved_checkpoint
-from ripieno.orchestrator.verbs.search.strategy.objective_function_search import ObjectiveTrials
-from ripieno.orchestrator.workers.worker_launch import describe_members, open_remote_pool
 from tests.integration.test_objective_processes import open_pool
 from tests.support.digits_runs import StopAfter
 from tests.support.fork_server import get_fork_server
@@ -165,7 +165,7 @@ def test_a_backup_that_is_behind_the_run_still_has_its_checkpoint(tmp_path, monk
         class LoseDisk(KillAfter):
             def observe(self, batch, actions):
                 if self.left == 1:
-                    patch.setattr("ripieno.orchestrator.running.run_backup._Uploader.request", lambda self: None)
+                    patch.setattr("ripieno.orchestrator.runs.lifecycle.run_backup._Uploader.request", lambda self: None)
                 super().observe(batch, actions)
 
         with monkeypatch.context() as patch, pytest.raises(Killed):
@@ -185,7 +185,7 @@ def test_a_trial_that_saves_faster_than_the_run_deletes_has_at_most_three_checkp
         counts.append(len(list_stored()))
         shutil.rmtree(folder, **options)
 
-    monkeypatch.setattr("ripieno.orchestrator.running.checkpoint_freeing.rmtree", delete_slowly)
+    monkeypatch.setattr("ripieno.orchestrator.runs.lifecycle.checkpoint_freeing.rmtree", delete_slowly)
     assert_is_done(start(make_spec(), open_pool=open_pool, name="a"))
     assert max(counts) <= 3
     assert len(read_notes(Path())) == 9

@@ -13,11 +13,11 @@ import cloudpickle
 import psutil
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import Work
-from ripieno.orchestrator.search_objectives.trial_executor import ObjectiveExecutor
+from ripieno.orchestrator.engine.core.event_and_action_types import Work
+from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.search.trials.search_trial_worker import build_objective_settings
+from ripieno.orchestrator.search.trials.trial_executor import ObjectiveExecutor
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.workers.search_trial_worker import build_objective_settings
 from tests.unit.engine.test_objective_search import STARTED, describe
 
 STATEFUL = """

@@ -14,8 +14,8 @@ from ray.tune import schedulers, search
 import ripieno
 from ripieno import tune
 from ripieno.errors import BadInput
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.search_objectives.tune_session import build_trainable
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.search.trials.tune_session import build_trainable
 from tests.integration.test_search_api import addresses  # noqa: F401
 from tests.support import tune_script
 from tests.support.ray_environment import make_ray_home

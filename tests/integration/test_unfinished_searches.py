@@ -19,17 +19,17 @@ import ripieno
 from ripieno import SearchResult, tune
 from ripieno.errors import BadInput, RunFailed
 from ripieno.orchestrator.cli.run_inspection_commands import show
-from ripieno.orchestrator.models import trial_checkpoints
-from ripieno.orchestrator.models.model_reference_resolution import find_models
-from ripieno.orchestrator.models.stored_trials import read_search_spec, read_stored_trials
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running import existing_run_detection, run_lifecycle, trial_publishing
+from ripieno.orchestrator.engine.storage import trial_log
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.runs.lifecycle import existing_run_detection, run_lifecycle, trial_publishing
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.models import trial_checkpoints
+from ripieno.orchestrator.runtime.models.model_reference_resolution import find_models
+from ripieno.orchestrator.runtime.models.stored_trials import read_search_spec, read_stored_trials
+from ripieno.orchestrator.search.trials.search_trial_worker import make_debug_executor
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage import trial_log
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
-from ripieno.orchestrator.workers.search_trial_worker import make_debug_executor
 from tests.integration.test_advisors import SETTINGS, Crash, CrashAfter, make_tuner, observers  # noqa: F401
 from tests.integration.test_merge_searches import (
     DATA,
@@ -103,7 +103,7 @@ def check_three_trials():
 
 
 def test_a_running_search_is_shown_read_and_merged(capsys, monkeypatch):
-    monkeypatch.setattr("ripieno.merge_function.run", run_checked)
+    monkeypatch.setattr("ripieno._api.merge_function.run", run_checked)
     merge = partial(ripieno.merge, "search:first", build, DATA, top=2, method=EQUAL, **UNTRACKED)
 
     def read():
@@ -137,7 +137,7 @@ def test_a_killed_search_is_read(fault, monkeypatch):
         FILES.trial_log.unlink()
     else:
         FILES.spec.write_text(FILES.spec.read_text().replace('"random"', '"uninstalled"'))
-        monkeypatch.delattr("ripieno.orchestrator.replay.journal_replay.build_core")
+        monkeypatch.delattr("ripieno.orchestrator.runs.replay.journal_replay.build_core")
     check_three_trials()
 
 
@@ -189,7 +189,7 @@ def test_a_search_continues_when_its_trials_cannot_be_published(monkeypatch):
 
 @pytest.mark.parametrize("method", soak_only("asha", "pbt", "successive_halving"))
 def test_the_published_trials_of_a_task_equal_a_replay_after_every_batch(method, monkeypatch):
-    monkeypatch.setattr("ripieno.orchestrator.verbs.search.trial_updates.REFRESH_S", 1e-9)
+    monkeypatch.setattr("ripieno.orchestrator.search.trial_updates.REFRESH_S", 1e-9)
 
     def compare(batch, actions):
         published = read_stored_trials(FILES).table.to_pylist()

@@ -7,8 +7,8 @@ from statistics import fmean
 
 import pytest
 
-from ripieno.orchestrator.simulation.virtual_lease import VirtualLease
-from ripieno.orchestrator.worker_pools.latency_models import Change, Constant, Latency, LogNormal
+from ripieno.orchestrator.engine.worker_pools.latency_models import Change, Constant, Latency, LogNormal
+from ripieno.orchestrator.runs.simulation.virtual_lease import VirtualLease
 from tests.support.symbolic_training import BLOCKS_PER_EPOCH, SymbolicArithmetic, get_block_cost
 from tests.support.virtual_all_reduce import QUICK, Simulation, make_spec
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from ripieno.orchestrator.worker_pools.latency_models import Constant
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant
 from tests.support.resumable_scenario import MANY_FAULTS, CrashInjector, Scenario, run_to_end
 from tests.support.toy_problems.registry import CASES
 from tests.support.toy_problems.toy_problem import Case

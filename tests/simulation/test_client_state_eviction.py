@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation
+from ripieno.orchestrator.federate.strategy.synchronous_rounds import Federation
 from tests.support.resumable_scenario import (
     NO_FAULTS,
     CrashInjector,

@@ -10,16 +10,16 @@ from random import Random
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     CONTROL,
     RESIDENT,
     Cause,
     Failure,
 )
+from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.engine.worker_pools.latency_models import Change, Constant, Latency
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.worker_pools.latency_models import Change, Constant, Latency
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
 from tests.support.virtual_all_reduce import QUICK, SILENCE, Simulation, make_latency, make_spec
 
 

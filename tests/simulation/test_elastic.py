@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     WORKER,
     Actions,
     ClosedRound,
@@ -19,12 +19,12 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Left,
     Result,
 )
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.tensor_store.persistent_store import MemoryFiles, PersistedValues
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.quorum import make_quorum
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.tensor_store.persistent_store import MemoryFiles, PersistedValues
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.train.backup_workers import make_quorum
 from tests.support.invariant_checking_core import CheckedCore
 from tests.support.toy_problems.train import make_toy_executor, strategy
 

@@ -10,16 +10,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.event_and_action_types import Row
-from ripieno.orchestrator.quorum import make_quorum
-from ripieno.orchestrator.scheduling.speedup_model import add_expected_rate, predict_speeds
-from ripieno.orchestrator.strategies.training import GlobalBatch
-from ripieno.orchestrator.strategies.training.elastic_batch_size import NoiseScale
-from ripieno.orchestrator.strategies.training.learning_rate_scaling import scale_lr_by_gain
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
-from ripieno.orchestrator.worker_pools.latency_models import Latency, ShiftedExponential
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.controller.scheduling.speedup_model import add_expected_rate, predict_speeds
+from ripieno.orchestrator.engine.core.event_and_action_types import Row
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.engine.worker_pools.latency_models import Latency, ShiftedExponential
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.runtime.strategy.learning_rate_scaling import scale_lr_by_gain
+from ripieno.orchestrator.train.backup_workers import make_quorum
+from ripieno.orchestrator.train.strategy import GlobalBatch
+from ripieno.orchestrator.train.strategy.elastic_batch_size import NoiseScale
 from tests.support.invariant_checking_core import CheckedCore
 from tests.support.toy_problems.train import make_toy_executor, strategy
 

@@ -8,13 +8,13 @@ from random import Random
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import LEASE, STEPS, Cause
+from ripieno.orchestrator.engine.core.event_and_action_types import LEASE, STEPS, Cause
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, LogNormal, ShiftedExponential
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import LOST, Faults
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.simulation.virtual_lease import HUNG, StepFaults
-from ripieno.orchestrator.strategies.training import lease_steps
-from ripieno.orchestrator.strategies.training.step_driver import StepClock, StepDriver
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, LogNormal, ShiftedExponential
-from ripieno.orchestrator.worker_pools.simulated_pool import LOST, Faults
+from ripieno.orchestrator.runs.simulation.virtual_lease import HUNG, StepFaults
+from ripieno.orchestrator.train.strategy import lease_steps
+from ripieno.orchestrator.train.strategy.step_driver import StepClock, StepDriver
 from tests.support.symbolic_training import BLOCKS_PER_EPOCH, SymbolicArithmetic
 from tests.support.virtual_all_reduce import QUICK, Simulation, make_spec
 

@@ -5,11 +5,11 @@ import os
 import pytest
 from msgspec import structs
 
-from ripieno.orchestrator.compat.earlier_scheduling import TimedGoodput, decide_without_budgets
+from ripieno.orchestrator.controller.scheduling import Goodput
+from ripieno.orchestrator.controller.scheduling.cluster_model import UNITS, Cluster, Shape, make_gpu_nodes
+from ripieno.orchestrator.controller.scheduling.earlier_scheduling import TimedGoodput, decide_without_budgets
 from ripieno.orchestrator.controller.simulator.simulated_cluster import SimulatedCluster
 from ripieno.orchestrator.controller.simulator.simulated_run import Workload
-from ripieno.orchestrator.scheduling import Goodput
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Shape, make_gpu_nodes
 from tests.support.long_histories import HOUR_S, LENGTH_S, RECHECK_S, CheckedCluster, draw_history
 from tests.support.scheduling_histories import Violation
 

@@ -6,12 +6,12 @@ import pytest
 
 from ripieno.orchestrator.controller.admin_settings import TeamPolicy, save_setting
 from ripieno.orchestrator.controller.run_queue import Queue
+from ripieno.orchestrator.controller.scheduling import POLICIES, Goodput, decide
+from ripieno.orchestrator.controller.scheduling.cluster_model import UNITS, Cluster, Run, Shape, Slot, make_gpu_nodes
 from ripieno.orchestrator.controller.scheduling_log import DecisionLog
 from ripieno.orchestrator.controller.simulator.simulated_cluster import SimulatedCluster
 from ripieno.orchestrator.controller.simulator.simulated_run import Workload
 from ripieno.orchestrator.controller.usage_and_quotas import LOST, Consumer, sum_usage_h
-from ripieno.orchestrator.scheduling import POLICIES, Goodput, decide
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Run, Shape, Slot, make_gpu_nodes
 from tests.support.long_histories import DAY_S, HOUR_S, NewestFirst
 from tests.support.simulated_engines import EPOCH_S, SimulatedTeam
 

@@ -4,9 +4,9 @@ import os
 
 import pytest
 
-from ripieno.orchestrator.scheduling import decision
-from ripieno.orchestrator.scheduling.draft_plan import DraftPlan
-from ripieno.orchestrator.scheduling.free_resources import FreeNode, FreeResources
+from ripieno.orchestrator.controller.scheduling import decision
+from ripieno.orchestrator.controller.scheduling.draft_plan import DraftPlan
+from ripieno.orchestrator.controller.scheduling.free_resources import FreeNode, FreeResources
 from tests.support.scheduling_histories import History, Violation
 
 HISTORIES = 2000

@@ -11,18 +11,23 @@ from typing import Any
 
 import pytest
 
-from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch, Ref, Result, Work
-from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.journal.records import Snapshot
-from ripieno.orchestrator.quorum import First
-from ripieno.orchestrator.searching.searcher_interface import Scope
-from ripieno.orchestrator.searching.searchers import SEARCHERS
-from ripieno.orchestrator.searching.trial_settings import TrialSettings
-from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrialPlan
-from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential, hash_to_uniform
-from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.engine.core import Core
+from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch, Ref, Result, Work
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.journal.records import Snapshot
+from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
+from ripieno.orchestrator.engine.worker_pools.latency_models import (
+    Constant,
+    Latency,
+    ShiftedExponential,
+    hash_to_uniform,
+)
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.search.methods.searcher_interface import Scope
+from ripieno.orchestrator.search.methods.searchers import SEARCHERS
+from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
+from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
+from ripieno.orchestrator.train.backup_workers import First
 from ripieno.testing.search_spaces import TRAINING
 from tests.support.resumable_scenario import MANY_FAULTS, RUN, CrashInjector, Scenario, replay_outcome, run_to_end
 from tests.support.soak_marks import soak_only

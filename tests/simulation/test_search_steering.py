@@ -4,14 +4,14 @@ from random import Random
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import CHECKPOINT, Order, Ref
-from ripieno.orchestrator.core.objective_function_trial_requests import ENDED, METRIC, POINT, RUN_TRIAL, SECONDS
-from ripieno.orchestrator.journal.record_serialization import decode, encode
-from ripieno.orchestrator.journal.snapshots import to_json
+from ripieno.orchestrator.engine.core.event_and_action_types import CHECKPOINT, Order, Ref
+from ripieno.orchestrator.engine.core.objective_function_trial_requests import ENDED, METRIC, POINT, RUN_TRIAL, SECONDS
+from ripieno.orchestrator.engine.journal.record_serialization import decode, encode
+from ripieno.orchestrator.engine.journal.snapshots import to_json
+from ripieno.orchestrator.engine.worker_pools.latency_models import Latency, ShiftedExponential
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.worker_pools.latency_models import Latency, ShiftedExponential
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
 from tests.support.invariant_checking_core import copy_by_snapshot
 
 RATE = "optimizer.lr"

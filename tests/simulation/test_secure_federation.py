@@ -9,17 +9,17 @@ from dataclasses import replace
 import pytest
 import torch
 
-from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.event_and_action_types import Cause, Failure, Ref, Work
-from ripieno.orchestrator.quorum import make_quorum
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.federate.strategy.secure_aggregation import KINDS, SecureFederation
-from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings, Rounds
-from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation
-from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
-from ripieno.orchestrator.workers.work_item_execution import make_executor
+from ripieno.orchestrator.engine.core import Core
+from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure, Ref, Work
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.federate.strategy.secure_aggregation import KINDS, SecureFederation
+from ripieno.orchestrator.federate.strategy.settings_and_metrics import FederationSettings, Rounds
+from ripieno.orchestrator.federate.strategy.synchronous_rounds import Federation
+from ripieno.orchestrator.runtime.workers.work_item_execution import make_executor
+from ripieno.orchestrator.train.backup_workers import make_quorum
 from ripieno.trainers import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 from tests.support.digits_task import Digits

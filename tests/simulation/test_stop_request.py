@@ -4,7 +4,7 @@ from itertools import count
 
 import pytest
 
-from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from tests.support.resumable_scenario import MANY_FAULTS, NO_FAULTS, Scenario
 from tests.support.toy_problems.registry import CASES
 

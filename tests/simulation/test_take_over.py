@@ -5,11 +5,11 @@ from random import Random
 
 import pytest
 
-from ripieno.ballots import Part, Position
-from ripieno.orchestrator.core.event_and_action_types import Work
-from ripieno.orchestrator.quorum.fixed_batch_deadline import FixedBatchDeadline
-from ripieno.orchestrator.simulation.virtual_votes import VirtualMember, VirtualPass, VirtualVotes
-from ripieno.orchestrator.strategies.training.step_driver import StepClock, StepDriver
+from ripieno._shared.ballots import Part, Position
+from ripieno.orchestrator.engine.core.event_and_action_types import Work
+from ripieno.orchestrator.runs.simulation.virtual_votes import VirtualMember, VirtualPass, VirtualVotes
+from ripieno.orchestrator.train.backup_workers.fixed_batch_deadline import FixedBatchDeadline
+from ripieno.orchestrator.train.strategy.step_driver import StepClock, StepDriver
 
 STALL_S = 10_000.0
 CALM_STEPS = 5

@@ -5,14 +5,10 @@ from statistics import fmean
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import Actions, ClosedRound, EventBatch, GradientTimes
-from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.run_statistics import Summary
-from ripieno.orchestrator.summary.time_saved import FullQuorumEstimate
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
-from ripieno.orchestrator.worker_pools.latency_models import (
+from ripieno.orchestrator.engine.core.event_and_action_types import Actions, ClosedRound, EventBatch, GradientTimes
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.engine.worker_pools.latency_models import (
     Constant,
     Latency,
     LogNormal,
@@ -20,8 +16,12 @@ from ripieno.orchestrator.worker_pools.latency_models import (
     Uniform,
     hash_to_uniform,
 )
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.runs.statistics.run_statistics import Summary
+from ripieno.orchestrator.runs.statistics.time_saved import FullQuorumEstimate
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
+from ripieno.orchestrator.spec import Spec
 
 COSTS = [Uniform(0.2, 1.8), LogNormal(1.0), Pareto(1.5)]
 STEPS = 100

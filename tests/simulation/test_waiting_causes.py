@@ -8,8 +8,8 @@ from random import Random
 import msgspec
 import pytest
 
-from ripieno.ballots import Gradient
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno._shared.ballots import Gradient
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     COST,
     LOADING,
     Actions,
@@ -19,22 +19,22 @@ from ripieno.orchestrator.core.event_and_action_types import (
     EventBatch,
     GradientTimes,
 )
-from ripieno.orchestrator.journal.stored_statistics import decode_statistics, encode_statistics
-from ripieno.orchestrator.running.waiting_report import explain_waiting
-from ripieno.orchestrator.simulation.virtual_lease import VirtualLease
+from ripieno.orchestrator.engine.journal.stored_statistics import decode_statistics, encode_statistics
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, LogNormal
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.runs.lifecycle.waiting_report import explain_waiting
+from ripieno.orchestrator.runs.simulation.virtual_lease import VirtualLease
+from ripieno.orchestrator.runs.statistics.run_statistics import Summary
+from ripieno.orchestrator.runtime.summary.waiting_formatting import list_waiting_rows
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.strategies.training.lease_messages import (
+from ripieno.orchestrator.train.strategy.lease_messages import (
     RankReport,
     add_rounds,
     decode_rank_report,
     encode_message,
 )
-from ripieno.orchestrator.strategies.training.step_driver import StepRecord
-from ripieno.orchestrator.strategies.training.step_reporting import StepReporter
-from ripieno.orchestrator.summary.run_statistics import Summary
-from ripieno.orchestrator.summary.waiting_formatting import list_waiting_rows
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, LogNormal
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.train.strategy.step_driver import StepRecord
+from ripieno.orchestrator.train.strategy.step_reporting import StepReporter
 from tests.support import recorded_events
 from tests.support.symbolic_training import BLOCKS_PER_EPOCH, SymbolicArithmetic, get_block_cost
 from tests.support.virtual_all_reduce import QUICK, Simulation, make_spec

@@ -10,10 +10,10 @@ from pathlib import Path
 from textwrap import dedent
 
 from ripieno.cluster.certificates import init_certificates
-from ripieno.orchestrator.core.event_and_action_types import EventBatch, Result
+from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Result
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import JournalDamaged
-from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.storage.run_folder import RunFolder
 from tests.support.forked_command import Command, start_command
 from tests.support.idx_files import write_idx
 

@@ -12,7 +12,6 @@ from sqlalchemy import Connection
 
 from ripieno.cluster.launchers import GPU_TYPE
 from ripieno.cluster.launchers.node_grant import Grant
-from ripieno.orchestrator.client.run_status import DesiredState, Status
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.engine_processes import EngineExit, Process
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
@@ -20,9 +19,10 @@ from ripieno.orchestrator.controller.node_monitor import NodeSettings
 from ripieno.orchestrator.controller.node_pools import count_pools, get_resource_kind
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import Controller
+from ripieno.orchestrator.controller.scheduling import POLICIES
 from ripieno.orchestrator.controller.scheduling_log import DecisionLog
 from ripieno.orchestrator.controller.usage_and_quotas import Limits
-from ripieno.orchestrator.scheduling import POLICIES
+from ripieno.orchestrator.runs.client.run_status import DesiredState, Status
 from ripieno.protos import controller_pb2 as pb
 from tests.support.virtual_engines import VirtualEngines
 from tests.support.virtual_nodes import make_node

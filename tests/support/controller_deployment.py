@@ -16,8 +16,8 @@ import psutil
 import pytest
 
 from ripieno.orchestrator.cli import forkserver_entry_point
-from ripieno.orchestrator.client.credentials_file import Access, get_local_access_file
 from ripieno.orchestrator.controller import engine_processes
+from ripieno.orchestrator.runs.client.credentials_file import Access, get_local_access_file
 from tests.support.fork_server import get_fork_server
 from tests.support.forked_command import Command
 from tests.support.mlflow_server import MlflowServer

@@ -7,17 +7,17 @@ from pathlib import Path
 from typing import Any
 
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.engine_interfaces import Pool
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
-from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.engine.core.engine_interfaces import Pool
+from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute
+from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
+from ripieno.orchestrator.runtime.workers.worker_launch import OpenPool
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.worker_pools.executor_interface import Execute
-from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
-from ripieno.orchestrator.workers.worker_launch import OpenPool
 
 
 def digits_spec(state: Path, **train: Any) -> Spec:

@@ -22,9 +22,9 @@ _reuse_images = True
 
 def patch_imported_modules() -> None:
     """Apply, once, the patches for the modules that have been imported so far."""
-    if "ripieno.orchestrator.running.engine_event_loop" in sys.modules:
+    if "ripieno.orchestrator.runs.lifecycle.engine_event_loop" in sys.modules:
         _skip_engine_gc()
-    if "ripieno.orchestrator.running.run_lifecycle" in sys.modules and "torch" in sys.modules:
+    if "ripieno.orchestrator.runs.lifecycle.run_lifecycle" in sys.modules and "torch" in sys.modules:
         _draw_each_plot_once()
         _skip_imported_test_files()
     if "typer" in sys.modules:
@@ -45,7 +45,7 @@ def draw_every_plot() -> Iterator[None]:
 @cache
 def _skip_engine_gc() -> None:
     """Skip the full garbage collection at the start of a run, which would take a third of a short run."""
-    from ripieno.orchestrator.running import engine_event_loop
+    from ripieno.orchestrator.runs.lifecycle import engine_event_loop
 
     idle = dict.fromkeys(["collect", "freeze", "unfreeze"], lambda: None)
     engine_event_loop.gc = SimpleNamespace(**vars(gc) | idle)
@@ -72,8 +72,8 @@ def _build_cli_once() -> None:
 @cache
 def _draw_each_plot_once() -> None:
     """Reuse the first image of each file name, since plotting dominates a short run."""
-    from ripieno.orchestrator.result_files.png_charts import draw_charts
-    from ripieno.orchestrator.verbs.federate.results.tables import draw_histogram
+    from ripieno.orchestrator.federate.results.tables import draw_histogram
+    from ripieno.orchestrator.runtime.result_files.png_charts import draw_charts
 
     def draw_charts_once(charts: Any, file: Path) -> None:
         if charts := list(charts):  # without charts, there is no file

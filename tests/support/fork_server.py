@@ -9,7 +9,7 @@ from functools import cache
 
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.controller.engine_processes import MODULES
-from ripieno.orchestrator.workers.python_hash_seed import HASH_SEED
+from ripieno.orchestrator.runtime.workers.python_hash_seed import HASH_SEED
 
 RUN = "RIPIENO_TEST_RUN"
 """Environment variable: the ID of the test session that a process belongs to."""

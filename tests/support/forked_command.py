@@ -16,7 +16,7 @@ from typing import Self
 from ripieno.cluster.child_process_entry_points import call_entry
 from ripieno.cluster.forkserver import ChildEnded, ForkServer
 from ripieno.orchestrator.controller.engine_processes import ENTRY
-from ripieno.orchestrator.workers.python_hash_seed import HASH_SEED
+from ripieno.orchestrator.runtime.workers.python_hash_seed import HASH_SEED
 from tests.support.fork_server import get_fork_server
 
 CLONE_NEWNS, MNT_DETACH = 0x20000, 2

@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 
 from ripieno.cluster.peer_host_connections import accept_peers, connect_to_peer, get_peer_hosts
-from ripieno.orchestrator.workers.ray_prestart import WORKER_MODULES
+from ripieno.orchestrator.runtime.workers.ray_prestart import WORKER_MODULES
 
 
 def describe(argument: str) -> None:

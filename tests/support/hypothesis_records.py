@@ -2,7 +2,7 @@
 
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     Cause,
     Event,
     EventBatch,
@@ -13,7 +13,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Ref,
     Result,
 )
-from ripieno.orchestrator.journal.records import Ended, Kept, Record, Resumed, Snapshot, Started
+from ripieno.orchestrator.engine.journal.records import Ended, Kept, Record, Resumed, Snapshot, Started
 
 text = st.text(st.characters(codec="utf-8"), max_size=12)
 _floats = st.floats()

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from collections import Counter
 
-from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core import Core
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     CONTROL,
     GIVEN,
     NO_ACTIONS,
@@ -17,10 +17,10 @@ from ripieno.orchestrator.core.event_and_action_types import (
     EventBatch,
     Result,
 )
-from ripieno.orchestrator.core.state_machine_state import State
-from ripieno.orchestrator.core.worker_slot_assignment import PINNED
-from ripieno.orchestrator.journal.snapshots import from_json, to_json
-from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs
+from ripieno.orchestrator.engine.core.state_machine_state import State
+from ripieno.orchestrator.engine.core.worker_slot_assignment import PINNED
+from ripieno.orchestrator.engine.journal.snapshots import from_json, to_json
+from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import find_live_refs
 
 
 class CheckedCore(Core):

@@ -16,12 +16,12 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-import ripieno.orchestrator.journal
-from ripieno.orchestrator.core.event_and_action_types import EventBatch
-from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.journal.reader import JournalReader
+import ripieno.orchestrator.engine.journal
+from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch
+from ripieno.orchestrator.engine.journal.file_journal import FileJournal
+from ripieno.orchestrator.engine.journal.reader import JournalReader
 
-_CODE = str(Path(ripieno.orchestrator.journal.__file__).parent)
+_CODE = str(Path(ripieno.orchestrator.engine.journal.__file__).parent)
 _SEGMENT_BYTES = 200
 
 

@@ -8,10 +8,10 @@ from collections import Counter
 from math import inf
 from random import Random
 
+from ripieno.orchestrator.controller.scheduling import POLICIES
+from ripieno.orchestrator.controller.scheduling.cluster_model import UNITS, Cluster, Shape, make_gpu_nodes
 from ripieno.orchestrator.controller.simulator.simulated_cluster import SimulatedCluster
 from ripieno.orchestrator.controller.simulator.simulated_run import Workload
-from ripieno.orchestrator.scheduling import POLICIES
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Shape, make_gpu_nodes
 from tests.support.scheduling_histories import USERS, Violation, check_plan
 
 HOUR_S = 3600.0

@@ -12,9 +12,9 @@ from signal import SIGKILL
 import pandas as pd
 import requests
 
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running.multi_stage_run import run_chain
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.multi_stage_run import run_chain
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
 from tests.support.digits_runs import open_inline_pool
 
 LOOP = {"batch_size": 8, "epochs": 8, "optimizer": {"name": "adam", "lr": 0.02}}
@@ -49,8 +49,8 @@ def load_logged(outcome):
 def write_logged(outcome):
     from mlflow.entities import LoggedModel, LoggedModelStatus
 
-    from ripieno.orchestrator.replay.stored_run_reader import read_run
-    from ripieno.orchestrator.running.run_folder_creation import get_model_files
+    from ripieno.orchestrator.runs.lifecycle.run_folder_creation import get_model_files
+    from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
     from ripieno.orchestrator.tracking.flavor_selection import write_flavor
 
     stored, folder = read_run(outcome.model_file.parent), Path(f"logged-{outcome.run}").absolute()

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 from ripieno import simulate
-from ripieno.orchestrator.core.event_and_action_types import DecisionRecord
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.journal_replay import replay_decisions
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.engine.core.event_and_action_types import DecisionRecord
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.replay.journal_replay import replay_decisions
+from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from tests.support.digits_runs import digits_spec, make_virtual_opener
 

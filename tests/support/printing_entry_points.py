@@ -7,7 +7,7 @@ import subprocess
 import sys
 import warnings
 
-from ripieno.orchestrator.workers.output_capture import attach_to_run
+from ripieno.orchestrator.runtime.workers.output_capture import attach_to_run
 
 
 def print_and_crash(_: str) -> None:

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 from safetensors.torch import save_model
 from torch import nn
 
-from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from tests.support.digits_task import Digits, MixedDigits
 from tests.support.sites import make_authority

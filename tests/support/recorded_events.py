@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from ripieno.orchestrator.core.event_and_action_types import PREPARE, Actions, EventBatch, Ref, Work
+from ripieno.orchestrator.engine.core.event_and_action_types import PREPARE, Actions, EventBatch, Ref, Work
+from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
 
 SAMPLES = {"train_samples": 6400.0, "validation_samples": 640.0, "test_samples": 1000.0, "parameters": 1000.0}
 

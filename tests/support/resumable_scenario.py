@@ -13,9 +13,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.engine_interfaces import Observer, Values
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core import Core
+from ripieno.orchestrator.engine.core.engine_interfaces import Observer, Values
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     AGGREGATOR,
     PREPARE,
     WORKER,
@@ -26,22 +26,22 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Json,
     Row,
 )
+from ripieno.orchestrator.engine.journal.code_version import get_code_version
+from ripieno.orchestrator.engine.journal.file_journal import FileJournal
+from ripieno.orchestrator.engine.journal.reader import JournalReader, get_segment_path, list_segments
+from ripieno.orchestrator.engine.journal.record_serialization import encode
+from ripieno.orchestrator.engine.journal.records import Record, Resumed, Snapshot, Started
+from ripieno.orchestrator.engine.journal.segment_file_format import SegmentReader, encode_frame
+from ripieno.orchestrator.engine.journal.snapshots import Snapshots, to_json
+from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import find_live_refs
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.tensor_store.persistent_store import MemoryFiles, PersistedValues
+from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.journal.code_version import get_code_version
-from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.journal.reader import JournalReader, get_segment_path, list_segments
-from ripieno.orchestrator.journal.record_serialization import encode
-from ripieno.orchestrator.journal.records import Record, Resumed, Snapshot, Started
-from ripieno.orchestrator.journal.segment_file_format import SegmentReader, encode_frame
-from ripieno.orchestrator.journal.snapshots import Snapshots, to_json
-from ripieno.orchestrator.replay.journal_replay import ReplayCheck, register_checksums, restore
-from ripieno.orchestrator.running.engine_event_loop import Engine, reconcile
-from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.tensor_store.persistent_store import MemoryFiles, PersistedValues
-from ripieno.orchestrator.worker_pools.executor_interface import Execute
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.runs.lifecycle.engine_event_loop import Engine, reconcile
+from ripieno.orchestrator.runs.replay.journal_replay import ReplayCheck, register_checksums, restore
 from ripieno.trainers import fingerprint
 from tests.support.invariant_checking_core import CheckedValues
 from tests.support.toy_problems.toy_problem import Case, execute

@@ -8,10 +8,10 @@ from random import Random
 
 from msgspec import structs
 
+from ripieno.orchestrator.controller.scheduling import POLICIES, node_health
+from ripieno.orchestrator.controller.scheduling.cluster_model import UNITS, Cluster, Node, Shape
 from ripieno.orchestrator.controller.simulator.simulated_cluster import SimulatedCluster
 from ripieno.orchestrator.controller.simulator.simulated_run import Workload
-from ripieno.orchestrator.scheduling import POLICIES, node_health
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Node, Shape
 
 STEP_S = 600.0
 STORMY_STEPS = 20

@@ -9,8 +9,8 @@ from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.leader_clock import LeaderClock
 from ripieno.orchestrator.controller.node_monitor import NodeSettings
 from ripieno.orchestrator.controller.run_scheduling_pass import Controller
+from ripieno.orchestrator.controller.scheduling import POLICIES
 from ripieno.orchestrator.controller.simulator.simulated_run import SimulatedRun
-from ripieno.orchestrator.scheduling import POLICIES
 from tests.support.virtual_nodes import make_node
 
 EPOCH_S = 1e9

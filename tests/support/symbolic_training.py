@@ -8,9 +8,9 @@ from zlib import crc32
 
 import torch
 
-from ripieno.orchestrator.core.event_and_action_types import Ref
+from ripieno.orchestrator.engine.core.event_and_action_types import Ref
 from ripieno.orchestrator.errors import ValueMissing
-from ripieno.orchestrator.workers.in_process_task_loading import with_resident_outputs
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import with_resident_outputs
 
 BLOCKS_PER_EPOCH = 60
 GRADIENT_BYTES = float(1 << 24)  # large enough to overlap with the backward pass

@@ -8,9 +8,9 @@ import re
 from contextlib import ExitStack, chdir, contextmanager
 
 from ripieno.cluster.launchers import GPU_TYPE
-from ripieno.orchestrator.client.web_ui_calls import UiClient
 from ripieno.orchestrator.controller.engine_processes import stop_local_engines
 from ripieno.orchestrator.controller.run_queue import Queue
+from ripieno.orchestrator.runs.client.web_ui_calls import UiClient
 from tests.support.controller_deployment import eventually
 from tests.support.forked_command import Command, start_command
 from tests.support.ray_cluster import NODE, start_ray_cluster

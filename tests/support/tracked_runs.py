@@ -12,16 +12,24 @@ from typing import TypeAlias, TypeVar
 from mlflow import MlflowClient
 from mlflow.entities import Run
 
-from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.event_and_action_types import Actions, ClosedRound, EventBatch, Json, Ref, Row, Work
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.quorum import make_quorum
-from ripieno.orchestrator.strategies.training import SyncTraining, SyncTrainingSettings
+from ripieno.orchestrator.engine.core import Core
+from ripieno.orchestrator.engine.core.event_and_action_types import (
+    Actions,
+    ClosedRound,
+    EventBatch,
+    Json,
+    Ref,
+    Row,
+    Work,
+)
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.tracking import Tracker
 from ripieno.orchestrator.tracking.metrics_from_events import EntrySampler, Point, make_points
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.train.backup_workers import make_quorum
+from ripieno.orchestrator.train.strategy import SyncTraining, SyncTrainingSettings
 
 T = TypeVar("T")
 History: TypeAlias = list[tuple[EventBatch, Actions]]

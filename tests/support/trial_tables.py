@@ -2,10 +2,10 @@
 
 from pathlib import Path
 
-from ripieno.orchestrator.models.stored_trials import StoredTrials, read_search_spec, read_stored_trials
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.verbs.search.earlier_search import parse_trials
-from ripieno.orchestrator.verbs.search.trial_updates import TrialChanges
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.runtime.models.stored_trials import StoredTrials, read_search_spec, read_stored_trials
+from ripieno.orchestrator.search.earlier_search import parse_trials
+from ripieno.orchestrator.search.trial_updates import TrialChanges
 
 
 def read_trials(files):

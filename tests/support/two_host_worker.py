@@ -15,12 +15,12 @@ from ripieno.cluster.launchers.process_forking import fork_peer_host
 from ripieno.cluster.peer_host_connections import PEER_HOSTS_ENV
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections import SessionCredentials
-from ripieno.orchestrator.core.event_and_action_types import Ref, Work
-from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.workers import remote_rank_launcher
-from ripieno.orchestrator.workers.multi_rank_worker import Gang
-from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings
-from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
+from ripieno.orchestrator.engine.core.event_and_action_types import Ref, Work
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.runtime.workers import remote_rank_launcher
+from ripieno.orchestrator.runtime.workers.multi_rank_worker import Gang
+from ripieno.orchestrator.runtime.workers.worker_main_loop import WorkerSettings
+from ripieno.orchestrator.runtime.workers.worker_process_setup import TaskSettings
 from ripieno.trainers import Context, run_kind
 from ripieno.trainers.tensors.safetensors_encoding import fingerprint
 from tests.support.gpt_task import Tiny

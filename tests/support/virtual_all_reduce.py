@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     CONTROL,
     HOST,
     LEASE,
@@ -18,16 +18,16 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Result,
     is_resident,
 )
-from ripieno.orchestrator.replay.lost_tensor_recomputation import Lineage
-from ripieno.orchestrator.running.engine_event_loop import reconcile
-from ripieno.orchestrator.simulation.leasing_pool import LeasingPool
-from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
+from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import find_live_refs
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.runs.lifecycle.engine_event_loop import reconcile
+from ripieno.orchestrator.runs.replay.lost_tensor_recomputation import Lineage
+from ripieno.orchestrator.runs.simulation.leasing_pool import LeasingPool
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.trainers import fingerprint
 from tests.support.digits_runs import digits_spec
 from tests.support.invariant_checking_core import CheckedCore, copy_by_snapshot

@@ -11,15 +11,15 @@ from typing import NamedTuple
 
 import pytest
 
-from ripieno.orchestrator.core.engine_interfaces import Observer
-from ripieno.orchestrator.core.event_and_action_types import Actions, Cause, EventBatch, Left, Result
+from ripieno.orchestrator.engine.core.engine_interfaces import Observer
+from ripieno.orchestrator.engine.core.event_and_action_types import Actions, Cause, EventBatch, Left, Result
+from ripieno.orchestrator.engine.journal.file_journal import FileJournal
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.journal.records import Record
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
 from ripieno.orchestrator.errors import JournalHeld
-from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.journal.records import Record
-from ripieno.orchestrator.summary.run_outcome_types import Faults as Reported
-from ripieno.orchestrator.summary.run_statistics import Summary
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.runs.statistics.run_statistics import Summary
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Faults as Reported
 from tests.support.failing_mlflow_writers import start_failing_trackers
 from tests.support.faults import Fault
 from tests.support.resumable_scenario import RUN, CrashInjector, Scenario, replay_outcome, run_to_end

@@ -8,7 +8,7 @@ from threading import RLock
 from typing import NamedTuple
 
 from ripieno import Client
-from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
+from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES
 from tests.support.forked_command import start_command
 from tests.team_day.services import GPUS, NODES
 from tests.team_day.workloads import KINDS, MOST_GPUS, Workload

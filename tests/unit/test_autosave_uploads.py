@@ -2,13 +2,13 @@
 
 from threading import Event
 
-from ripieno.orchestrator.external_programs import checkpoints
-from ripieno.orchestrator.external_programs.autosave_channel import RankChannel
-from ripieno.orchestrator.own_loop.balancing.rank_exchange import StoreExchange
-from ripieno.orchestrator.own_loop.balancing.store_peers import StorePeers
-from ripieno.orchestrator.own_loop.checkpointing.checkpoint_folder import CheckpointFolder, Manifest
-from ripieno.orchestrator.own_loop.checkpointing.checkpoint_writer import CheckpointWriter
-from ripieno.orchestrator.storage.file_store import Storage
+from ripieno.orchestrator.engine.storage.file_store import Storage
+from ripieno.orchestrator.scripts.balancing.rank_exchange import StoreExchange
+from ripieno.orchestrator.scripts.balancing.store_peers import StorePeers
+from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import CheckpointFolder, Manifest
+from ripieno.orchestrator.scripts.checkpointing.checkpoint_writer import CheckpointWriter
+from ripieno.orchestrator.scripts.launch import checkpoints
+from ripieno.orchestrator.scripts.launch.autosave_channel import RankChannel
 from tests.support.autosave_node import open_channel
 from tests.support.remote_worker import wait_until
 

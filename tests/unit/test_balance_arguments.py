@@ -8,7 +8,7 @@ from torch.utils.data import DataLoader
 
 from ripieno.distributed import BackupWorkers, balance
 from ripieno.errors import LoopError
-from ripieno.orchestrator.own_loop.balancing.rank_layout import Layout, Links, build_layout
+from ripieno.orchestrator.scripts.balancing.rank_layout import Layout, Links, build_layout
 
 DATA = list(range(9))
 BATCHES = torch.tensor(DATA).split(2)

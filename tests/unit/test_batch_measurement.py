@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import torch
 
-from ripieno.orchestrator.core.event_and_action_types import COST, LOADING
-from ripieno.orchestrator.workers.batch_measurement import measure_batches
+from ripieno.orchestrator.engine.core.event_and_action_types import COST, LOADING
+from ripieno.orchestrator.runtime.workers.batch_measurement import measure_batches
 from ripieno.trainers import Context
 from ripieno.trainers.data.batch_collation import count_elements
 from ripieno.trainers.tasks.dataset_splits import Split

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from ripieno import behaviors
-from ripieno.behaviors import BEHAVIOR, FIRST_BEHAVIOR
+from ripieno._shared import behaviors
+from ripieno._shared.behaviors import BEHAVIOR, FIRST_BEHAVIOR
 
 ROOT = Path(__file__).parents[2]
 TABLE = ROOT / "ripieno" / "behaviors.py"

@@ -38,13 +38,13 @@ def test_every_cited_commit_is_in_the_history() -> None:
 def test_a_cases_code_hash_covers_core_strategy_quorum_pool_and_objective() -> None:
     behind = collect_sources("benchmarks.backup_workers.simulated_training")
     assert {
-        "ripieno.orchestrator.core.state_machine",
-        "ripieno.orchestrator.core.worker_slot_assignment",
-        "ripieno.orchestrator.strategies.training.sync_training",
-        "ripieno.orchestrator.worker_pools.simulated_pool",
+        "ripieno.orchestrator.engine.core.state_machine",
+        "ripieno.orchestrator.engine.core.worker_slot_assignment",
+        "ripieno.orchestrator.train.strategy.sync_training",
+        "ripieno.orchestrator.engine.worker_pools.simulated_pool",
         "tests.unit.quorum.sgd_simulation",
     } <= behind.keys()
-    assert "ripieno.orchestrator.quorum.dynamic_backup_workers" in collect_sources(
+    assert "ripieno.orchestrator.train.backup_workers.dynamic_backup_workers" in collect_sources(
         "benchmarks.backup_workers.case_results"
     )
     assert "ripieno.orchestrator.cli.app" not in behind

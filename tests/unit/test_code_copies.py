@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from ripieno.code_importer import SourceFiles, get_active_copy
-from ripieno.orchestrator.storage import code_copies, source_listing
-from ripieno.orchestrator.storage.code_copies import CodeDamaged, add_version, copy_folders, read_copy
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.storage.source_listing import list_source_names
-from ripieno.orchestrator.user_code.import_path import add_import_paths, track_added_folders
-from ripieno.orchestrator.user_code.kept_code import freeze_code, store_version, use_copy
+from ripieno._shared.code_importer import SourceFiles, get_active_copy
+from ripieno.orchestrator.engine.storage import code_copies, source_listing
+from ripieno.orchestrator.engine.storage.code_copies import CodeDamaged, add_version, copy_folders, read_copy
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.source_listing import list_source_names
+from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths, track_added_folders
+from ripieno.orchestrator.runtime.user_code.kept_code import freeze_code, store_version, use_copy
 from tests.support.edited_project import commit_all, project  # noqa: F401
 from tests.support.user_projects import write_files
 

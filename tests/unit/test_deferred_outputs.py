@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from ripieno.orchestrator.own_loop.kept_loop.deferred_outputs import Call, Tape, release_real_outputs
+from ripieno.orchestrator.scripts.introspection.deferred_outputs import Call, Tape, release_real_outputs
 
 LABELS = torch.tensor([0, 2, 1])
 

@@ -4,10 +4,10 @@ import os
 
 import pytest
 
-from ripieno.orchestrator.preflight.validate_spec import check_statically, read_source
+from ripieno.orchestrator.federate.flower.client_resources import add_client_workers
+from ripieno.orchestrator.runs.preflight.validate_spec import check_statically, read_source
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.yaml_loading import apply_overrides
-from ripieno.orchestrator.verbs.flower.client_resources import add_client_workers
 
 CPU = "resources.per_worker.cpu"
 GPU = "resources.per_worker.gpu"

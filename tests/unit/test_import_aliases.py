@@ -70,7 +70,12 @@ def test_other_programs_do_not_import_ripieno(tmp_path):
 
 
 def test_a_copy_without_symbolic_links_uses_its_own_code(tmp_path):
-    for file in ("ripieno/__init__.py", "ripieno/aliases.py", "ripieno/lazy_exports.py", "cluster/__init__.py"):
+    for file in (
+        "ripieno/__init__.py",
+        "ripieno/_shared/aliases.py",
+        "ripieno/_shared/lazy_exports.py",
+        "cluster/__init__.py",
+    ):
         (tmp_path / file).parent.mkdir(exist_ok=True)
         (tmp_path / file).write_bytes((ROOT / file).read_bytes())
     found = run_python(tmp_path, "-c", "import ripieno.cluster; print(ripieno.cluster.__file__)")

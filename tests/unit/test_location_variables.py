@@ -1,4 +1,4 @@
-"""Only `orchestrator/location` reads the variables that say where a run executes and logs."""
+"""Only `orchestrator/runs/location` reads the variables that say where a run executes and logs."""
 
 import ast
 import re
@@ -16,13 +16,19 @@ OTHER_USES = {
     "orchestrator/cli/controller_commands.py": (2, "the default of --tracking; --local removes the cluster"),
     "orchestrator/cli/doctor_command.py": (2, "diagnoses the variables themselves"),
     "orchestrator/controller/remote_command_service.py": (1, "sets it for a child"),
-    "orchestrator/external_programs/environment.py": (4, "passes the run's choices to its command"),
-    "orchestrator/models/model_reference_resolution.py": (1, "names it in an error"),
-    "orchestrator/running/external_program_launch.py": (4, "passes the run's choices to its command"),
-    "orchestrator/search_objectives/ray_in_trials.py": (2, "passes the run's cluster to a trial's ray.init"),
-    "orchestrator/storage/mlflow_uris.py": (3, "defines the names; MLflow's rule for a run that stores no registry"),
+    "orchestrator/scripts/launch/environment.py": (4, "passes the run's choices to its command"),
+    "orchestrator/runtime/models/model_reference_resolution.py": (1, "names it in an error"),
+    "orchestrator/runs/lifecycle/external_program_launch.py": (4, "passes the run's choices to its command"),
+    "orchestrator/search/trials/ray_in_trials.py": (2, "passes the run's cluster to a trial's ray.init"),
+    "orchestrator/engine/storage/mlflow_uris.py": (
+        3,
+        "defines the names; MLflow's rule for a run that stores no registry",
+    ),
     "orchestrator/tracking/mlflow_tracker.py": (1, "sets it for a child"),
-    "ripieno/run_logging/script_startup/ripieno_script_mlflow.py": (1, "reads the run's choice inside its command"),
+    "ripieno/_shared/run_logging/script_startup/ripieno_script_mlflow.py": (
+        1,
+        "reads the run's choice inside its command",
+    ),
 }
 """The number of uses in each other file, and their purpose."""
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from ripieno import machine_size
-from ripieno.machine_size import measure_machine
+from ripieno._shared import machine_size
+from ripieno._shared.machine_size import measure_machine
 from ripieno.orchestrator.controller.cluster_capacity import get_local_capacity
-from ripieno.orchestrator.running.script_cluster import choose_workers
+from ripieno.orchestrator.runs.from_python.script_cluster import choose_workers
 
 CORES = 128
 GIB = 1 << 30

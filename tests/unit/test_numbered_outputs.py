@@ -2,7 +2,7 @@
 
 import pytest
 
-from ripieno.orchestrator.own_loop.checkpointing.numbered_outputs import carry_outputs, list_outputs
+from ripieno.orchestrator.scripts.introspection.numbered_outputs import carry_outputs, list_outputs
 
 
 @pytest.mark.parametrize(

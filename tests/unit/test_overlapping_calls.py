@@ -9,8 +9,8 @@ import structlog
 
 from ripieno.cluster.runtime_environment import RunEnvironment
 from ripieno.orchestrator.cli.log_config import log_unless_configured
-from ripieno.orchestrator.environment.environment_activation import deactivate_afterwards
-from ripieno.orchestrator.running.garbage_collection import collect_rarely
+from ripieno.orchestrator.runs.lifecycle.garbage_collection import collect_rarely
+from ripieno.orchestrator.runtime.environment.environment_activation import deactivate_afterwards
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 import os
 from contextlib import ExitStack
 
-from ripieno.orchestrator.storage.safe_file_writes import private_files
+from ripieno.orchestrator.engine.storage.safe_file_writes import private_files
 
 
 def test_files_stay_private_until_the_last_of_two_overlapping_blocks_ends(tmp_path):

@@ -9,9 +9,9 @@ import pytest
 import torch
 
 import ripieno
-from ripieno.orchestrator.running.multi_stage_run import run_chain
-from ripieno.orchestrator.running.run_lifecycle import start
-from ripieno.orchestrator.storage.run_lookup import NoSuchRun
+from ripieno.orchestrator.engine.storage.run_lookup import NoSuchRun
+from ripieno.orchestrator.runs.lifecycle.multi_stage_run import run_chain
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.trainers.determinism import get_determinism, set_determinism
 from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 from tests.support.message_assertions import Mentions

@@ -12,8 +12,8 @@ from torch.utils.data import DataLoader
 
 from ripieno.distributed import balance, check_rebatch
 from ripieno.errors import LoopError
-from ripieno.orchestrator.own_loop.balancing.time_report import TimeReport
-from ripieno.orchestrator.strategies.balancing.waiting_causes import RankStep
+from ripieno.orchestrator.scripts.balancing.time_report import TimeReport
+from ripieno.orchestrator.train.balancing.waiting_causes import RankStep
 from tests.unit.test_docs import ROOT, blocks
 
 LENGTHS = random.Random(0).choices([2, 3, 5, 9, 20, 70], k=50)

@@ -6,12 +6,12 @@ from statistics import fmean
 import pytest
 from torch.utils.data import DataLoader
 
-from ripieno.orchestrator.own_loop.balancing.loop_options import Options
-from ripieno.orchestrator.own_loop.balancing.model_state import ModelState
-from ripieno.orchestrator.own_loop.balancing.rank_layout import Layout
-from ripieno.orchestrator.own_loop.balancing.step_clock import Timing
-from ripieno.orchestrator.own_loop.balancing.step_division import describe_batch
-from ripieno.pass_planning.pass_estimation import Collation, Padding, PassCost, Rebatching
+from ripieno._shared.pass_planning.pass_estimation import Collation, Padding, PassCost, Rebatching
+from ripieno.orchestrator.scripts.balancing.loop_options import Options
+from ripieno.orchestrator.scripts.balancing.model_state import ModelState
+from ripieno.orchestrator.scripts.balancing.rank_layout import Layout
+from ripieno.orchestrator.scripts.balancing.step_clock import Timing
+from ripieno.orchestrator.scripts.balancing.step_division import describe_batch
 
 pytestmark = pytest.mark.slow
 

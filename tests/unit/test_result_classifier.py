@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     Actions,
     Assignment,
     Cause,
@@ -23,9 +23,9 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Work,
     WorkResult,
 )
-from ripieno.orchestrator.journal.records import Resumed, Snapshot
-from ripieno.orchestrator.summary.late_worker_results import ResultClassifier, Verdict, compute_quantiles
-from ripieno.orchestrator.summary.run_statistics import Failovers, Summary
+from ripieno.orchestrator.engine.journal.records import Resumed, Snapshot
+from ripieno.orchestrator.runs.statistics.run_statistics import Failovers, Summary
+from ripieno.orchestrator.runtime.summary.late_worker_results import ResultClassifier, Verdict, compute_quantiles
 from tests.support.tracked_runs import closed_round, started, training
 
 NOTHING = Actions((), ())

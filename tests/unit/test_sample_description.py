@@ -6,7 +6,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from ripieno.orchestrator.own_loop.checkpointing.sample_description import describe_samples, has_other_samples
+from ripieno.orchestrator.scripts.checkpointing.sample_description import describe_samples, has_other_samples
 
 
 class Samples:

@@ -16,11 +16,11 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 from ripieno.errors import LoopError
-from ripieno.orchestrator.own_loop.loading.data_comparison import compare_fingerprints, take_fingerprint
-from ripieno.orchestrator.own_loop.ranks import engine_link
-from ripieno.orchestrator.own_loop.ranks.start_prefix import open_start_store
-from ripieno.orchestrator.own_loop.replica.random_generators import RandomGenerators
-from ripieno.orchestrator.own_loop.script_lines import find_library, find_line
+from ripieno.orchestrator.scripts.loading.data_comparison import compare_fingerprints, take_fingerprint
+from ripieno.orchestrator.scripts.ranks import engine_link
+from ripieno.orchestrator.scripts.ranks.start_prefix import open_start_store
+from ripieno.orchestrator.scripts.replica.random_generators import RandomGenerators
+from ripieno.orchestrator.scripts.script_lines import find_library, find_line
 from tests.support import standin
 
 

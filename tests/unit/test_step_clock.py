@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from ripieno.orchestrator.own_loop.balancing import step_clock
+from ripieno.orchestrator.scripts.balancing import step_clock
 
 
 @pytest.mark.parametrize("waits_in", ["a middle layer", "the end of backward"])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.worker_pools.worker_health_checks import (
+from ripieno.orchestrator.engine.worker_pools.worker_health_checks import (
     CHECK_INTERVAL_S,
     MIN_RESULTS,
     SLOWDOWN_THRESHOLD,

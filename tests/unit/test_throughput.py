@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import Actions, ClosedRound, EventBatch, Result, Row
-from ripieno.orchestrator.summary.run_statistics import Throughput
+from ripieno.orchestrator.engine.core.event_and_action_types import Actions, ClosedRound, EventBatch, Result, Row
+from ripieno.orchestrator.runs.statistics.run_statistics import Throughput
 
 
 def prepared(worker: str, **effort: float) -> Result:

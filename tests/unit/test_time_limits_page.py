@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.client.grpc_connection import SPECIAL_PATIENCE_S
+from ripieno.orchestrator.runs.client.grpc_connection import SPECIAL_PATIENCE_S
 from ripieno.orchestrator.spec.external_program_section import Command
 
 ROOT = Path(__file__).parents[2]
@@ -46,7 +46,7 @@ ROWS = {
     "`ripieno doctor`": "doctor_scripts.REPLACEMENT_S doctor_test_runs.TIMEOUT_S",
 }
 SCHEDULER_AND_SIMULATORS = re.compile(
-    r"scheduling/(?!node_health)|/scheduling_|earlier_scheduling|orchestrator/simulation/"
+    r"scheduling/(?!node_health)|/scheduling_|earlier_scheduling|orchestrator/runs/simulation/"
     r"|controller/(simulator/|run_planning|usage_)"
 )
 NOT_LIMITS = {
@@ -84,7 +84,7 @@ def limits_s():
         "command.silence_s": [Command(args=["python"]).silence_s],
         "grpc_connection.SPECIAL_PATIENCE_S": filter(None, SPECIAL_PATIENCE_S.values()),
     }
-    for pattern in ("cluster/**/*.py", "orchestrator/**/*.py", "trainers/**/*.py", "ripieno/*.py"):
+    for pattern in ("cluster/**/*.py", "orchestrator/**/*.py", "trainers/**/*.py", "ripieno/*.py", "ripieno/_*/*.py"):
         for file in ROOT.glob(pattern):
             if not SCHEDULER_AND_SIMULATORS.search(str(file)):
                 for name, value in read_constants(file).items():

@@ -6,7 +6,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from ripieno.errors import BadInput
-from ripieno.orchestrator.models.trial_arguments import report_selections, select_arguments
+from ripieno.orchestrator.runtime.models.trial_arguments import report_selections, select_arguments
 
 CONFIG = {"lr": 1, "width": 2, "net": {"depth": 3, "size": 4}, "data.size": 5, "optimizer": {"momentum": 6}}
 

@@ -2,7 +2,7 @@
 
 import pandas as pd
 
-from ripieno.orchestrator.tune_adapter.result_dataframes import build_dataframes
+from ripieno.orchestrator.search.tune.result_dataframes import build_dataframes
 
 TRIALS = [[], [{"a": 1}], [{"a": 0.5}], [{"a": None}], [{"a": 2}, {"a": 3}], [{"a": 1}, {"b": "x"}], [{"a": [1]}]] * 40
 

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from ripieno.errors import BadInput
-from ripieno.orchestrator.search_objectives.objective_pickling import dump_text
-from ripieno.orchestrator.tune_adapter.messages import Raised, Reported, Saved, dump_message, load_message
-from ripieno.orchestrator.tune_adapter.value_encoding import ValueCodec
+from ripieno.orchestrator.search.trials.objective_pickling import dump_text
+from ripieno.orchestrator.search.tune.messages import Raised, Reported, Saved, dump_message, load_message
+from ripieno.orchestrator.search.tune.value_encoding import ValueCodec
 
 pytestmark = pytest.mark.slow
 

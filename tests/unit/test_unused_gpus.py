@@ -3,9 +3,9 @@
 import pytest
 from structlog.testing import capture_logs
 
-from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
-from ripieno.orchestrator.preflight.validate_spec import check_statically
-from ripieno.orchestrator.workers.ray_prestart import Prestart
+from ripieno.orchestrator.runs.preflight.check_cluster_capacity import make_capacity_check
+from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
+from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
 
 
 @pytest.mark.parametrize(

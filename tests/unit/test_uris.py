@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.storage.uris import join_uri, redact_credentials, redact_spec
+from ripieno.orchestrator.engine.storage.uris import join_uri, redact_credentials, redact_spec
 
 PARTS = st.text("ab%:.", min_size=1)
 

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.user_code.working_directory import isolate_user_code
 from ripieno.orchestrator.spec import SpecInvalid
-from ripieno.orchestrator.user_code.working_directory import isolate_user_code
 from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 
 TASK = """

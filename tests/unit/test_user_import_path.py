@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env, prepend_sys_path
-from ripieno.orchestrator.user_code.import_path import ROOT, add_import_paths, list_user_folders
+from ripieno.orchestrator.runtime.user_code.import_path import ROOT, add_import_paths, list_user_folders
 
 NAMESAKES = ("random", "queue", "secrets", "types", "logging", "statistics")
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.trainers.weights.model_description import read_model_arguments
 from tests.support.digits_runs import open_inline_pool
 from tests.support.soak_marks import soak_only

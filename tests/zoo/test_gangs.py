@@ -14,11 +14,11 @@ from torch import Tensor
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.event_and_action_types import Ref, Work
-from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.workers.multi_rank_worker import Gang
-from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
+from ripieno.orchestrator.engine.core.event_and_action_types import Ref, Work
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.runtime.workers.multi_rank_worker import Gang
+from ripieno.orchestrator.runtime.workers.worker_process_setup import TaskSettings
 from ripieno.trainers import Context, Split, Tensors, run_kind
 from ripieno.trainers.dry_run import DryRunPlan, FindingTopic, run_dry_run
 from ripieno.trainers.rng_seeding import derive_seed, seed_rngs

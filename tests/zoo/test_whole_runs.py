@@ -10,11 +10,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.run_outcome_types import Outcome
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
 from ripieno.trainers import Split, build_model
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.model_description import read_model_arguments

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from ripieno.plugins import Registry
+from ripieno._shared.plugins import Registry
 from ripieno.trainers.aggregation.aggregation_rule_interface import (
     AggregationResult,
     ClientRound,

@@ -6,7 +6,7 @@ from typing import Annotated, ClassVar, Literal, TypeAlias
 
 from msgspec import Meta, structs
 
-from ripieno import behaviors
+from ripieno._shared import behaviors
 from ripieno.trainers.aggregation.aggregation_rule_interface import (
     AggregationResult,
     Cohort,

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import structs
 
-from ripieno import behaviors
+from ripieno._shared import behaviors
 from ripieno.trainers.aggregation.aggregation_rule_interface import AggregationResult, Cohort, ProxyData
 from ripieno.trainers.aggregation.fedavg import average_cohort
 from ripieno.trainers.aggregation.fedlaw_weight_optimization import Mixture, learn_mixture

@@ -11,11 +11,11 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from ripieno.run_logging.data_files import report_data_files
+from ripieno._shared.run_logging.data_files import report_data_files
+from ripieno._shared.uri_detection import describe_uri
 from ripieno.trainers.data.image_dataset import Images
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.uri_detection import describe_uri
 
 _UNSIGNED_BYTE = 0x08
 _PIECE_BYTES = 1 << 20

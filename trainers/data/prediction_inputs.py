@@ -11,7 +11,7 @@ from typing import Any
 import pyarrow as pa
 from torch.utils.data import Subset
 
-from ripieno import behaviors
+from ripieno._shared import behaviors
 from ripieno.trainers.data.arrow.dataset import CACHE, ArrowData
 from ripieno.trainers.data.arrow.memory_mapped_file import map_data_file
 from ripieno.trainers.data.dataset_interface import conform_dataset

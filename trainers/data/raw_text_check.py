@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from ripieno.run_logging.data_files import watch_files
+from ripieno._shared.run_logging.data_files import watch_files
 from ripieno.trainers.data.sharded_dataset import count_random_access
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.tabular_files.data_file_reader import read_table

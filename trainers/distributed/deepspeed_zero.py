@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ripieno.private_names import get_private, set_private
+from ripieno._shared.private_names import get_private, set_private
 from ripieno.trainers.distributed.backend_config import TrainerSettings, build_deepspeed_config
 from ripieno.trainers.distributed.backend_interface import Backend
 from ripieno.trainers.distributed.cross_host_tensor_transfer import Owner, Range, VectorTransfer

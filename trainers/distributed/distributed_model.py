@@ -15,7 +15,7 @@ from msgspec import structs
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from ripieno import behaviors
+from ripieno._shared import behaviors
 from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.distributed.backend_interface import Backend
 from ripieno.trainers.distributed.ddp_and_fsdp import build_ddp_backend, build_fsdp_backend

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from ripieno import behaviors
+from ripieno._shared import behaviors
 from ripieno.trainers.distributed import TRAINER
 from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.distributed.ddp_and_fsdp import FsdpBackend

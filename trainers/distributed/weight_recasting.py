@@ -24,7 +24,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
-from ripieno.private_names import get_private
+from ripieno._shared.private_names import get_private
 
 TO_COPY = get_private(torch, "ops.aten._to_copy.default")
 OPERATION = type(TO_COPY)

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parameter import is_lazy
 
-from ripieno.machine_size import measure_machine
+from ripieno._shared.machine_size import measure_machine
 from ripieno.trainers.data.batch_collation import map_batch
 from ripieno.trainers.dry_run.errors import USER_ERRORS, CheckFailed, report_user_errors
 from ripieno.trainers.dry_run.input_and_report_types import DryRunPlan

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from ripieno.plugins import Registry
+from ripieno._shared.plugins import Registry
 from ripieno.trainers.gradient_compression.codec_interface import Codec
 from ripieno.trainers.gradient_compression.low_rank import Subspace
 from ripieno.trainers.gradient_compression.quantization import Int4, Int8

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from ripieno.private_names import get_private
+from ripieno._shared.private_names import get_private
 
 ACTIVE = "_active_ddp_module"
 """Dynamo's DDPOptimizer splits what is compiled while this attribute is set."""

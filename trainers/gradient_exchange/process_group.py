@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import PrefixStore, Store
 
-from ripieno.private_names import get_private, set_private
+from ripieno._shared.private_names import get_private, set_private
 from ripieno.trainers.errors import ExchangeAborted
 from ripieno.trainers.gradient_exchange import nccl_backend
 from ripieno.trainers.tensors.safetensors_encoding import Tensors

@@ -1,4 +1,4 @@
-"""One process's side of the votes of `ripieno.ballots`: its passes, its two threads and the all-gather."""
+"""One process's side of the votes of `ripieno._shared.ballots`: its passes, its two threads and the all-gather."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from time import perf_counter
 
 import msgspec
 
-from ripieno.ballots import Ballot, Gradient, Position, Rule, Votes, is_met
+from ripieno._shared.ballots import Ballot, Gradient, Position, Rule, Votes, is_met
 from ripieno.trainers.errors import BackwardTimeout, ReplicasDiffer
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.process_group import Group

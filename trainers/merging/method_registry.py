@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from ripieno.plugins import Registry
+from ripieno._shared.plugins import Registry
 from ripieno.trainers.merging.ensembles.ensemble_weight_fitting import Weighting
 from ripieno.trainers.merging.errors import MethodUnknown
 from ripieno.trainers.merging.method_interface import Option, Recipe, derive_schema

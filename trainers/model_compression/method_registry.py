@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 
 import torch
 
-from ripieno.plugins import Registry
+from ripieno._shared.plugins import Registry
 from ripieno.trainers.errors import suggest_name
 from ripieno.trainers.merging.method_interface import Options
 from ripieno.trainers.model_compression.learned_rounding import flexround, lrq

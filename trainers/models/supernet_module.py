@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from ripieno import behaviors
+from ripieno._shared import behaviors
 from ripieno.trainers.models.packed_weights import Packing
 from ripieno.trainers.models.supernet_weight_slicing import Share
 from ripieno.trainers.rng_seeding import seed_shared_rngs

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
-from ripieno import behaviors
+from ripieno._shared import behaviors
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.models.packed_weights import GROUPED, Packing, find_packing
 from ripieno.trainers.tensors.float64_downcasting import round_to_dtype

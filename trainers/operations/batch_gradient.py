@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 from torch import Tensor
 
-from ripieno import behaviors
+from ripieno._shared import behaviors
 from ripieno.trainers.errors import NonFinite
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.operations.search.autohas_subnet_rewards import Subnet, select_subnet

@@ -9,7 +9,7 @@ import msgspec
 import torch
 from torch import Tensor
 
-from ripieno import behaviors
+from ripieno._shared import behaviors
 from ripieno.trainers.errors import PredictionsInvalid
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.operation_interface import Json, Outputs

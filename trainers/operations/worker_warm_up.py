@@ -10,7 +10,7 @@ import msgspec
 import torch
 from torch import nn
 
-from ripieno.run_logging import mute_logging
+from ripieno._shared.run_logging import mute_logging
 from ripieno.trainers.operations.operation_interface import Json, Outputs, ResultSchema
 from ripieno.trainers.optimizing.optimizer_construction import make_optimizer
 from ripieno.trainers.tasks.dataset_splits import Split

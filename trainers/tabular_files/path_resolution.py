@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 from urllib.parse import unquote
 
-from ripieno.run_logging.data_files import report_data_files
+from ripieno._shared.run_logging.data_files import report_data_files
+from ripieno._shared.uri_detection import describe_uri
 from ripieno.trainers.errors import DataInvalid
-from ripieno.uri_detection import describe_uri
 
 Paths: TypeAlias = str | Path | Sequence[str | Path]
 """A file, a glob or a folder, or a list of these."""

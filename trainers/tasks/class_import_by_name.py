@@ -12,8 +12,8 @@ from typing import Any
 
 import torch
 
-from ripieno.code_importer import is_copy
-from ripieno.run_logging import contain_logging
+from ripieno._shared.code_importer import is_copy
+from ripieno._shared.run_logging import contain_logging
 from ripieno.trainers.errors import suggest_name
 from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.user_code_exit_guard import intercept_exits

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from ripieno import behaviors
+from ripieno._shared import behaviors
 from ripieno.trainers.errors import PredictionsInvalid
 from ripieno.trainers.model_interface import ModelInterface, find_order, list_label_names
 from ripieno.trainers.rng_seeding import seed_shared_rngs

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from jinja2 import TemplateError
 
-from ripieno import behaviors
+from ripieno._shared import behaviors
 from ripieno.trainers.model_interface import count_common
 from ripieno.trainers.standalone_predictor import (
     CHAT_COLUMNS,

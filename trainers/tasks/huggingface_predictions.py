@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from ripieno import behaviors
+from ripieno._shared import behaviors
 from ripieno.trainers.standalone_predictor import continue_prompts, extract_answer, find_span
 from ripieno.trainers.tasks.default_prediction_columns import (
     Targets,

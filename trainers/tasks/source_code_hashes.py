@@ -12,8 +12,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import TypeAlias
 
-from ripieno.code_importer import read_source
-from ripieno.run_logging import contain_logging
+from ripieno._shared.code_importer import read_source
+from ripieno._shared.run_logging import contain_logging
 
 Sources: TypeAlias = tuple[tuple[str, str], ...]
 SourceFiles: TypeAlias = tuple[Path, list[Path]]

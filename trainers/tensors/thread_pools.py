@@ -13,7 +13,7 @@ from typing import TypeVar
 
 import torch
 
-from ripieno.machine_size import measure_machine
+from ripieno._shared.machine_size import measure_machine
 
 MIN_ELEMENTS_PER_THREAD = 1 << 18
 """Minimum number of elements per thread: about a quarter of a millisecond of work."""

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypeGuard
 import torch
 from torch import Tensor
 
-from ripieno import behaviors
+from ripieno._shared import behaviors
 from ripieno.trainers.data.proxy_sampling import ProxySamples
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.tasks.dataset_splits import Split

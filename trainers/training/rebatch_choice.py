@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from ripieno.pass_planning.pass_estimation import Collation, Padding, infer_collation
-from ripieno.run_logging.scope import mute_logging
+from ripieno._shared.pass_planning.pass_estimation import Collation, Padding, infer_collation
+from ripieno._shared.run_logging.scope import mute_logging
 from ripieno.trainers.data.batch_collation import CPU
 from ripieno.trainers.model_execution_options import RebatchOptions
 from ripieno.trainers.models.sharded_model_metadata import build_on_disk

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
 
-from ripieno.run_logging.scope import mute_logging
+from ripieno._shared.run_logging.scope import mute_logging
 from ripieno.trainers.data.batch_collation import move_batch
 from ripieno.trainers.errors import NotVectorizable
 from ripieno.trainers.rng_seeding import save_rngs

@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 
 import torch
 
-from ripieno.run_logging import log_file
+from ripieno._shared.run_logging import log_file
 from ripieno.trainers.model_execution_options import ProfileOptions
 
 

@@ -8,8 +8,8 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
-from ripieno import behaviors
-from ripieno.run_logging import mute_logging
+from ripieno._shared import behaviors
+from ripieno._shared.run_logging import mute_logging
 from ripieno.trainers.data.arrow.transform_recording import get_rng_states
 from ripieno.trainers.data.batch_collation import load_batch
 from ripieno.trainers.data.dataset_interface import describe_dataset

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 import torch
 from torch import Tensor, nn, optim
 
-from ripieno import behaviors
-from ripieno.loss_scale import INITIAL_SCALE, LossScale
+from ripieno._shared import behaviors
+from ripieno._shared.loss_scale import INITIAL_SCALE, LossScale
 from ripieno.trainers.errors import Interrupted
 from ripieno.trainers.mixed_precision import autocast
 from ripieno.trainers.models.supernet_module import Supernet

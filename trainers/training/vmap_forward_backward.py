@@ -13,7 +13,7 @@ from torch.func import functional_call, vmap
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import default_collate
 
-from ripieno import behaviors
+from ripieno._shared import behaviors
 from ripieno.trainers.data.batch_collation import CPU, map_batch
 from ripieno.trainers.errors import NotVectorizable
 from ripieno.trainers.model_execution_options import ComputeOptions

@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 from rich.table import Table
 
 from ripieno.orchestrator.controller.simulator.trace_simulation import TraceResult
-from ripieno.orchestrator.result_files.chart_types import SERIES
+from ripieno.orchestrator.runtime.result_files.chart_types import SERIES
 from ripieno.orchestrator.text_formatting import format_duration
 
 WIDTH = 110  # table width

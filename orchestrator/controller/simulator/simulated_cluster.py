@@ -10,17 +10,17 @@ from sys import maxsize
 
 from msgspec import structs
 
-from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller import run_accounting as accounting
 from ripieno.orchestrator.controller.heartbeats import HeartbeatState
 from ripieno.orchestrator.controller.run_profiles import get_profile
 from ripieno.orchestrator.controller.run_queue import NO_PLACEMENT, Entry, Placement
+from ripieno.orchestrator.controller.scheduling import Policy, decide
+from ripieno.orchestrator.controller.scheduling.cluster_model import Cluster, Plan, Run, Slots
+from ripieno.orchestrator.controller.scheduling.recent_usage import RecentUsage
 from ripieno.orchestrator.controller.scheduling_policy_inputs import make_run
 from ripieno.orchestrator.controller.simulator.simulated_run import SimulatedRun, Workload
-from ripieno.orchestrator.scheduling import Policy, decide
-from ripieno.orchestrator.scheduling.cluster_model import Cluster, Plan, Run, Slots
-from ripieno.orchestrator.scheduling.recent_usage import RecentUsage
-from ripieno.orchestrator.verbs.common.run_profile import RunProfile
+from ripieno.orchestrator.runs.client.run_status import Status
+from ripieno.orchestrator.runtime.verb.run_profile import RunProfile
 
 CYCLE_S = 60.0
 """An arrival or an end is decided on at the next multiple of this time."""

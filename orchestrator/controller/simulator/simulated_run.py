@@ -8,7 +8,7 @@ from math import inf
 from typing import Any, Literal, TypeAlias
 
 from ripieno.orchestrator.controller.run_queue import Entry
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Shape
+from ripieno.orchestrator.controller.scheduling.cluster_model import UNITS, Shape
 from ripieno.protos import controller_pb2 as pb
 
 Kind: TypeAlias = Literal["command", "resuming command", "task", "search"]

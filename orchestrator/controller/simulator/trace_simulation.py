@@ -9,11 +9,11 @@ from math import inf
 from random import Random
 from typing import NamedTuple
 
+from ripieno.orchestrator.controller.scheduling.cluster_model import Cluster, Slots, make_gpu_nodes
+from ripieno.orchestrator.controller.scheduling.fair_share import compute_fair_shares
+from ripieno.orchestrator.controller.scheduling.policy_interface import Policy
 from ripieno.orchestrator.controller.simulator.simulated_cluster import SimulatedCluster
 from ripieno.orchestrator.controller.simulator.simulated_run import Kind, SimulatedRun, Workload
-from ripieno.orchestrator.scheduling.cluster_model import Cluster, Slots, make_gpu_nodes
-from ripieno.orchestrator.scheduling.fair_share import compute_fair_shares
-from ripieno.orchestrator.scheduling.policy_interface import Policy
 
 START_S = 30.0  # default start-up time without progress
 LOST_S = 15.0  # progress that a failure costs a job that resumes: half the snapshot interval

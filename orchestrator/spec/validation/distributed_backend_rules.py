@@ -9,9 +9,9 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from ripieno import behaviors
-from ripieno.orchestrator.searching.search_space import Choice
-from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
+from ripieno._shared import behaviors
+from ripieno.orchestrator.engine.spaces.search_space import Choice
+from ripieno.orchestrator.engine.spaces.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.spec.distributed_backend_options import DeepspeedOptions, count_ranks
 from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.top_level_schema import Spec

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
+from ripieno.orchestrator.engine.spaces.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.spec.merge_section import ANY_ARCHITECTURE, Merge
 from ripieno.orchestrator.spec.multi_stage_specs import count_kept_models, extract_stage, fill_stage_inputs
 from ripieno.orchestrator.spec.search_section import Search

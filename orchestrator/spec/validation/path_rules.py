@@ -7,15 +7,15 @@ from functools import partial
 
 from pydantic import BaseModel
 
-from ripieno.orchestrator.spec.top_level_schema import VERBS
-from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
-from ripieno.uri_detection import (
+from ripieno._shared.uri_detection import (
     STATE_FIX,
     describe_database_uri,
     describe_mistyped_uri,
     describe_model_uri,
     describe_uri,
 )
+from ripieno.orchestrator.spec.top_level_schema import VERBS
+from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
 
 PATH_KEYS: Mapping[str, Callable[[str], str]] = {
     "state": partial(describe_uri, fix=STATE_FIX),

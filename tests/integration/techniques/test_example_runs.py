@@ -10,8 +10,8 @@ import torch
 
 import ripieno
 from examples.techniques.layers import correlate_rankings
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
 from tests.support.digits_runs import open_inline_pool
 
 PACKAGE = "examples.techniques"

@@ -7,11 +7,11 @@ import ripieno
 from examples.techniques import stages
 from examples.techniques.digits import load_digits
 from ripieno import Split
-from ripieno.orchestrator.models.previous_stage_artifacts import map_previous_files
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running.multi_stage_run import run_chain
-from ripieno.orchestrator.running.run_lifecycle import start
-from ripieno.orchestrator.workers.model_loading import open_previous
+from ripieno.orchestrator.runs.lifecycle.multi_stage_run import run_chain
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runtime.models.previous_stage_artifacts import map_previous_files
+from ripieno.orchestrator.runtime.workers.model_loading import open_previous
 from tests.support.digits_runs import open_inline_pool
 
 PREDICT = {"predict": {"workers": 1, "split": "train"}}

@@ -8,9 +8,9 @@ from torch.nn.utils import parameters_to_vector
 from examples.techniques import step_hooks
 from examples.techniques.digits import Digits
 from ripieno import Split, Step
-from ripieno.orchestrator.models.final_checkpoint import load_final_checkpoint
-from ripieno.orchestrator.preflight.validate_spec import check
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight.validate_spec import check
+from ripieno.orchestrator.runtime.models.final_checkpoint import load_final_checkpoint
 from tests.support.digits_runs import open_inline_pool
 
 TRAIN = {"workers": 1, "quorum": "full", "batch_size": 65, "epochs": 1, "optimizer": {"name": "adam", "lr": 0.01}}

@@ -9,16 +9,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import ripieno.orchestrator.running.start_and_resume
+import ripieno.orchestrator.runs.lifecycle.start_and_resume
 from ripieno.cluster.launchers import LocalProcesses, Member, Watcher
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.cli import app
-from ripieno.orchestrator.core.engine_interfaces import Pool
-from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.engine.core.engine_interfaces import Pool
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
+from ripieno.orchestrator.runtime.workers.worker_launch import OpenPool, open_remote_pool
+from ripieno.orchestrator.runtime.workers.worker_main_loop import WorkerSettings
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.workers.ray_prestart import Prestart
-from ripieno.orchestrator.workers.worker_launch import OpenPool, open_remote_pool
-from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings
 from tests.support.chaos.task import MEMBER
 from tests.support.fork_server import get_fork_server
 
@@ -71,6 +71,8 @@ def command(argument: str) -> None:
     """Run the CLI. `argument` is a JSON list of the folder and the command's arguments."""
     folder, *words = json.loads(argument)
     Prestart.begin = lambda self, spec: None  # type: ignore[method-assign]
-    ripieno.orchestrator.running.start_and_resume.make_ray_pool_opener = lambda *_: make_pool_opener(Path(folder))
+    ripieno.orchestrator.runs.lifecycle.start_and_resume.make_ray_pool_opener = lambda *_: make_pool_opener(
+        Path(folder)
+    )
     sys.argv = ["ripieno", *words]
     app()

@@ -6,11 +6,11 @@ import signal
 import sys
 from types import FrameType
 
-from ripieno.orchestrator.workers.worker_main_loop import serve
+from ripieno.orchestrator.runtime.workers.worker_main_loop import serve
 
 
 def work(settings: str) -> None:
-    """Run a worker; see `orchestrator.workers.worker_main_loop`."""
+    """Run a worker; see `orchestrator.runtime.workers.worker_main_loop`."""
     signal.signal(signal.SIGTERM, _leave)
     serve(settings)
 

@@ -14,11 +14,11 @@ from typing import Self
 
 import psutil
 
-from ripieno.orchestrator.core.event_and_action_types import Event, EventBatch
+from ripieno.orchestrator.engine.core.event_and_action_types import Event, EventBatch
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.journal.records import Record
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder, get_shared_memory_path
 from ripieno.orchestrator.errors import JournalDamaged
-from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.journal.records import Record
-from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
 from ripieno.orchestrator.tracking.mlflow_tracker import LOG
 from tests.support.chaos.task import MEMBER, SWITCHES
 from tests.support.faulty_tcp_proxy import Proxy

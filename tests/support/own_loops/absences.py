@@ -8,7 +8,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler
 
 from ripieno.distributed import balance
-from ripieno.orchestrator.own_loop.balancing import rank_exchange
+from ripieno.orchestrator.scripts.balancing import rank_exchange
 from tests.support.own_loops import get_rank
 
 

@@ -240,7 +240,7 @@ def follow_straggler(backend="ddp", is_loading=False, calls=1, **options):
 
 def collect_garbage():
     """Rank 1 alone makes garbage. Returns the steps of full collections, and whether each exit restored the rule."""
-    from ripieno.orchestrator.own_loop.balancing import garbage_collection
+    from ripieno.orchestrator.scripts.balancing import garbage_collection
 
     garbage_collection.MIN_INTERVAL_S = 0.0
     model = DistributedDataParallel(make_model())
@@ -352,7 +352,7 @@ def misuse(name, has_backups=False):
 def run_cases(cases, has_teams=False):
     """Return each case's result, or the text of its LoopError. With `has_teams`, four ranks act like thousands."""
     if has_teams:
-        from ripieno.orchestrator.own_loop.balancing import message_tree, rank_layout
+        from ripieno.orchestrator.scripts.balancing import message_tree, rank_layout
 
         message_tree.FAN_OUT = rank_layout.MAX_SINGLE_TEAM = rank_layout.TEAM_REPLICAS = 2
     dist.init_process_group("gloo")
@@ -401,7 +401,7 @@ def keep_iterator():
 
 def abandon_step():
     """Rank 1 returns from within a step, and waits in a barrier, while rank 0 waits for its gradient."""
-    from ripieno.orchestrator.own_loop.balancing import rank_exchange
+    from ripieno.orchestrator.scripts.balancing import rank_exchange
 
     rank_exchange.DEADLOCK_S = 1.0
     dist.init_process_group("gloo")
@@ -421,7 +421,7 @@ def abandon_step():
 
 def measure_file_store(is_reachable):
     """Return the size of the rendezvous file in each step."""
-    from ripieno.orchestrator.own_loop.balancing import message_tree
+    from ripieno.orchestrator.scripts.balancing import message_tree
 
     if not is_reachable and get_rank():
         message_tree._is_reachable = lambda *_: False
@@ -438,7 +438,7 @@ def measure_file_store(is_reachable):
 
 def exit_while_another_reads(ending, late):
     """All ranks exit right after the loop. The last one is slow to read its final messages, on the `late` thread."""
-    from ripieno.orchestrator.own_loop.balancing.message_tree import MessageTree
+    from ripieno.orchestrator.scripts.balancing.message_tree import MessageTree
 
     fetch = MessageTree.fetch
     post = MessageTree.post
@@ -474,7 +474,7 @@ class Heads(nn.ModuleList):
 
 def switch_heads(by_batch, has_units):
     """From the second step on, a sharded model's head changes with the step or with the batch."""
-    from ripieno.orchestrator.own_loop.balancing import rank_exchange
+    from ripieno.orchestrator.scripts.balancing import rank_exchange
 
     rank_exchange.DEADLOCK_S = 2.0 if by_batch else 30.0
     dist.init_process_group("gloo")

@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 from ripieno.distributed import BackupWorkers, balance, init_process_group
-from ripieno.orchestrator.own_loop.ranks import missed_gradients
+from ripieno.orchestrator.scripts.ranks import missed_gradients
 from tests.support.own_loops import get_rank
 
 WIDTH = 768  # enough for the all-reduce to overlap with backward

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from ripieno.distributed import BackupWorkers, balance, init_process_group
 from ripieno.errors import LoopError
-from ripieno.orchestrator.own_loop.balancing.model_state import ModelState
+from ripieno.orchestrator.scripts.balancing.model_state import ModelState
 from tests.support.own_loops.balanced import (
     average,
     collate_with_padding,

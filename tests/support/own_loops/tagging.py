@@ -7,9 +7,9 @@ import torch
 import transformers
 from torch.utils.data import Dataset, get_worker_info
 
+from ripieno._shared.pass_planning.pass_estimation import PassCost
 from ripieno.distributed import init_process_group
 from ripieno.huggingface import BalancedTrainer
-from ripieno.pass_planning.pass_estimation import PassCost
 from tests.support.own_loops.fine_tuning import WORDS, make_tagger, pad
 
 

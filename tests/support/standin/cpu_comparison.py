@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 import pytest
 import torch
 
-from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, Ref, Work
+from ripieno.orchestrator.engine.core.event_and_action_types import AGGREGATOR, Ref, Work
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.runtime.workers.work_item_execution import make_executor
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
-from ripieno.orchestrator.workers.work_item_execution import make_executor
 from ripieno.trainers import Context, Task, Tensors, make_deterministic
 from tests.support.digits_runs import make_deterministic_pool
 from tests.support.standin import get_device

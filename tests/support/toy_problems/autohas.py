@@ -6,15 +6,15 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from ripieno.orchestrator.quorum import make_quorum
-from ripieno.orchestrator.searching.autohas_policy import PolicySettings
-from ripieno.orchestrator.searching.search_space import Choice, Float, Parameter, Space
-from ripieno.orchestrator.searching.space_discretization import discretize
-from ripieno.orchestrator.searching.trial_settings import TrialSettings
-from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas, AutohasSettings, Weights
-from ripieno.orchestrator.verbs.search.strategy.best_configuration_selection import FinalSelectionSettings
-from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrialPlan
-from ripieno.orchestrator.worker_pools.latency_models import hash_to_uniform
+from ripieno.orchestrator.engine.spaces.search_space import Choice, Float, Parameter, Space
+from ripieno.orchestrator.engine.spaces.space_discretization import discretize
+from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
+from ripieno.orchestrator.engine.worker_pools.latency_models import hash_to_uniform
+from ripieno.orchestrator.search.autohas.strategy.autohas import Autohas, AutohasSettings, Weights
+from ripieno.orchestrator.search.methods.autohas_policy import PolicySettings
+from ripieno.orchestrator.search.strategy.best_configuration_selection import FinalSelectionSettings
+from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
+from ripieno.orchestrator.train.backup_workers import make_quorum
 from tests.support.toy_problems.search import trial
 from tests.support.toy_problems.toy_problem import Answer, Case
 from tests.support.toy_problems.train import CURVATURE, evaluate, init

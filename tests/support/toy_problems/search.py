@@ -8,13 +8,13 @@ from typing import Any
 
 import torch
 
-from ripieno.orchestrator.quorum import First
-from ripieno.orchestrator.searching.search_space import Float, Parameter, Space
-from ripieno.orchestrator.searching.searcher_interface import Scope
-from ripieno.orchestrator.searching.searchers import SEARCHERS
-from ripieno.orchestrator.searching.trial_settings import TrialSettings
-from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrialPlan
-from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
+from ripieno.orchestrator.engine.spaces.search_space import Float, Parameter, Space
+from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
+from ripieno.orchestrator.search.methods.searcher_interface import Scope
+from ripieno.orchestrator.search.methods.searchers import SEARCHERS
+from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
+from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
+from ripieno.orchestrator.train.backup_workers import First
 from tests.support.toy_problems.toy_problem import Answer, Case
 from tests.support.toy_problems.train import CURVATURE, evaluate, init
 

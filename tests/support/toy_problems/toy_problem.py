@@ -8,9 +8,9 @@ from typing import Any
 
 from torch import Tensor
 
-from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy, Values
-from ripieno.orchestrator.core.event_and_action_types import PREPARE, Ref, Work
-from ripieno.orchestrator.worker_pools.executor_interface import Execute
+from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy, Values
+from ripieno.orchestrator.engine.core.event_and_action_types import PREPARE, Ref, Work
+from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute
 
 Answer = tuple[Mapping[str, Mapping[str, Tensor]], Mapping[str, float]]
 Kinds = Mapping[str, Callable[[Mapping[str, Any], Any, int, int], Answer]]

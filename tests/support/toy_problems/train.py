@@ -11,10 +11,12 @@ from typing import Any
 
 import torch
 
-from ripieno.orchestrator.core.engine_interfaces import Values
-from ripieno.orchestrator.core.event_and_action_types import Late
-from ripieno.orchestrator.quorum import QUORUMS, make_quorum
-from ripieno.orchestrator.strategies.training import (
+from ripieno.orchestrator.engine.core.engine_interfaces import Values
+from ripieno.orchestrator.engine.core.event_and_action_types import Late
+from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute
+from ripieno.orchestrator.engine.worker_pools.latency_models import hash_to_uniform
+from ripieno.orchestrator.train.backup_workers import QUORUMS, make_quorum
+from ripieno.orchestrator.train.strategy import (
     Checkpoints,
     EarlyStopping,
     GlobalBatch,
@@ -25,8 +27,6 @@ from ripieno.orchestrator.strategies.training import (
     SyncTraining,
     SyncTrainingSettings,
 )
-from ripieno.orchestrator.worker_pools.executor_interface import Execute
-from ripieno.orchestrator.worker_pools.latency_models import hash_to_uniform
 from tests.support.toy_problems.toy_problem import Answer, Case, Kinds, execute
 
 SIZE = 3

@@ -14,9 +14,9 @@ import pytest
 from typer.testing import CliRunner
 
 from ripieno.orchestrator.cli import app
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.summary.run_outcome_file import save_outcome
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.runtime.summary.run_outcome_file import save_outcome
 from tests.unit.cli.test_run_listing import append, make, make_outcome
 
 TASK = """
@@ -228,14 +228,14 @@ finally:
 
 @pytest.mark.slow
 def test_a_trainings_statistics_are_kept_without_matplotlib() -> None:
-    program = "import sys, ripieno.orchestrator.html_report.chart_data; sys.exit('matplotlib' in sys.modules)"
+    program = "import sys, ripieno.orchestrator.runs.html_report.chart_data; sys.exit('matplotlib' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
 
 
 @pytest.mark.slow
 def test_decisions_are_replayed_and_shown_without_torch() -> None:
     program = (
-        "import sys, ripieno.orchestrator.cli.foreground_run, ripieno.orchestrator.replay.journal_replay; "
+        "import sys, ripieno.orchestrator.cli.foreground_run, ripieno.orchestrator.runs.replay.journal_replay; "
         "sys.exit('torch' in sys.modules)"
     )
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)

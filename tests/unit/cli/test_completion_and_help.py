@@ -16,8 +16,8 @@ from ripieno.orchestrator.cli.foreground_run import print_outcome, run_in_foregr
 from ripieno.orchestrator.cli.help_examples import EXAMPLES
 from ripieno.orchestrator.cli.run_inspection_commands import MAX_LISTED
 from ripieno.orchestrator.cli.shared_options import _complete_run_name
-from ripieno.orchestrator.models.model_reference_resolution import SourceMissing
-from ripieno.orchestrator.storage.run_lookup import list_state_folders, remember_state_folder
+from ripieno.orchestrator.engine.storage.run_lookup import list_state_folders, remember_state_folder
+from ripieno.orchestrator.runtime.models.model_reference_resolution import SourceMissing
 from tests.support.message_assertions import Mentions
 from tests.support.recorded_events import make_spec
 from tests.unit.cli.test_commands import ripieno

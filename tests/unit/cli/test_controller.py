@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from ripieno.orchestrator.client.credentials_file import FILE
-from ripieno.orchestrator.client.run_status import DesiredState, Status
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
+from ripieno.orchestrator.controller.scheduling import Fifo, Las, decide
+from ripieno.orchestrator.controller.scheduling.cluster_model import UNITS, Cluster, Node, Plan, Run, Shape, Slot
 from ripieno.orchestrator.controller.scheduling_log import DecisionLog
-from ripieno.orchestrator.scheduling import Fifo, Las, decide
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Node, Plan, Run, Shape, Slot
+from ripieno.orchestrator.runs.client.credentials_file import FILE
+from ripieno.orchestrator.runs.client.run_status import DesiredState, Status
 from tests.support.message_assertions import Mentions
 from tests.unit.cli.test_commands import ripieno
 

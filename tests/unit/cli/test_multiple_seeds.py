@@ -9,8 +9,8 @@ import pytest
 
 from ripieno.orchestrator.cli.multi_seed_runs import render_seed_summary, run_with_seeds
 from ripieno.orchestrator.cli.run_output_formatting import render_text
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from tests.unit.cli.test_run_listing import make_outcome
 
 SPEC = Spec.model_validate({"task": "line:Line", "train": {"workers": 1}, "seed": 7})

@@ -11,8 +11,8 @@ import pytest
 import yaml
 
 from ripieno.orchestrator.cli.new_project import TASKS, create_project
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
 from tests.support.digits_runs import open_inline_pool
 from tests.unit.cli.test_commands import ripieno
 

@@ -14,16 +14,16 @@ from ripieno.orchestrator.cli.queue_status_formatting import (
     render_queue,
     render_submitted,
 )
-from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.client.credentials_file import FILE
-from ripieno.orchestrator.client.response_types import SubmittedRun
-from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
-from ripieno.orchestrator.progress import ProgressTracker
-from ripieno.orchestrator.strategies.progress_bar_goal import Goal
+from ripieno.orchestrator.runs.client.controller_client import Client
+from ripieno.orchestrator.runs.client.credentials_file import FILE
+from ripieno.orchestrator.runs.client.response_types import SubmittedRun
+from ripieno.orchestrator.runs.client.run_status import Status
+from ripieno.orchestrator.runs.terminal import ProgressTracker
+from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
 from tests.support.message_assertions import Mentions
 from tests.unit.cli.test_commands import ripieno
 from tests.unit.cli.test_run_listing import make_outcome

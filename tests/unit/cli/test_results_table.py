@@ -9,7 +9,7 @@ import pytest
 from msgspec import structs
 
 from ripieno.orchestrator.cli.run_table_formatting import render_results
-from ripieno.orchestrator.client.run_status import Status
+from ripieno.orchestrator.runs.client.run_status import Status
 from tests.unit.cli.test_queued_run_display import WAITING
 from tests.unit.cli.test_run_listing import make_outcome
 from tests.unit.cli.test_run_reports import printed

@@ -6,10 +6,10 @@ import pytest
 
 from ripieno.orchestrator.cli.performance_advice import RunAdvice, render_advice
 from ripieno.orchestrator.cli.run_output_formatting import render_text
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency
+from ripieno.orchestrator.runs.statistics.run_statistics import Summary
+from ripieno.orchestrator.runs.statistics.time_breakdown import TimeBreakdown, TimeCategory, suggest_speedups
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.run_statistics import Summary
-from ripieno.orchestrator.summary.time_breakdown import TimeBreakdown, TimeCategory, suggest_speedups
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency
 from tests.support.recorded_events import make_spec, simulate_run
 
 LONG = {"epochs": 4, "evaluate_every": {"epochs": 4}}

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from ripieno.cluster.certificates import load_server, load_site
-from ripieno.orchestrator.core.event_and_action_types import Cause, Event, EventBatch, Joined, Json, Left, Result
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.storage.rejected_connection_log import RejectionLog
-from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Event, EventBatch, Joined, Json, Left, Result
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.storage.rejected_connection_log import RejectionLog
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from tests.support.message_assertions import Mentions
 from tests.unit.cli.test_commands import ripieno
 from tests.unit.cli.test_run_listing import append

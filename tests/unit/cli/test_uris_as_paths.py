@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 
 import ripieno as api
+from ripieno._shared.uri_detection import describe_uri
 from ripieno.data import ArrowData, read_table
 from ripieno.errors import BadInput, DataInvalid, SpecInvalid
-from ripieno.orchestrator.preflight.resume_overrides import override_resources
-from ripieno.orchestrator.preflight.validate_spec import check, check_statically
+from ripieno.orchestrator.runs.preflight.resume_overrides import override_resources
+from ripieno.orchestrator.runs.preflight.validate_spec import check, check_statically
 from ripieno.orchestrator.spec.stored_spec_loading import read_stored
-from ripieno.uri_detection import describe_uri
 from tests.unit.cli.test_commands import ripieno
 from tests.unit.cli.test_completion_and_help import COMMANDS
 

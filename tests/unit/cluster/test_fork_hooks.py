@@ -9,7 +9,7 @@ from pathlib import Path
 
 from ripieno.cluster.fork_hooks import cancel_close_on_fork, close_on_fork
 from ripieno.orchestrator.cli.interrupt_handling import Interrupts
-from ripieno.orchestrator.journal.lock import JournalLock
+from ripieno.orchestrator.engine.journal.lock import JournalLock
 
 
 def in_a_fork(check: Callable[[], bool]) -> bool:

@@ -8,7 +8,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from ripieno import machine_size
+from ripieno._shared import machine_size
+from ripieno._shared.machine_size import MemoryLimit
 from ripieno.cluster.node_memory import member_processes, watch
 from ripieno.cluster.node_memory.kill_reasons import MemoryKill
 from ripieno.cluster.node_memory.notice_board import post_notice, read_notices
@@ -20,7 +21,6 @@ from ripieno.cluster.node_memory.shortage_rules import (
     find_margin_bytes,
     parse_threshold,
 )
-from ripieno.machine_size import MemoryLimit
 from tests.support.short_node import MB, is_alive
 
 GB = 1000 * MB

@@ -12,11 +12,11 @@ from ripieno.cluster.log_streaming import OUTPUT_ENV, OutputConnection, stdout_f
 from ripieno.cluster.log_streaming.line_splitting import MAX_LINE_CHARS, LineSplitter
 from ripieno.cluster.log_streaming.log_sender import SYNC, TEXT
 from ripieno.cluster.text_sanitizing import SECRETS_ENV, redact
-from ripieno.orchestrator.progress.worker_output_filter import TAIL_LINES, TERMINAL, OutputEcho
-from ripieno.orchestrator.running.worker_log_collection import RunOutput
-from ripieno.orchestrator.storage import stdout_log_files
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.storage.stdout_log_files import OutputLog, OutputReader
+from ripieno.orchestrator.engine.storage import stdout_log_files
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.stdout_log_files import OutputLog, OutputReader
+from ripieno.orchestrator.runs.lifecycle.worker_log_collection import RunOutput
+from ripieno.orchestrator.runs.terminal.worker_output_filter import TAIL_LINES, TERMINAL, OutputEcho
 from tests.support.forked_command import Command
 
 SECRET = "s3cr3t/'value"

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.client.credentials_file import AccessFileInvalid
+from ripieno.orchestrator.runs.client.controller_client import Client
+from ripieno.orchestrator.runs.client.credentials_file import AccessFileInvalid
 from tests.support.message_assertions import Mentions
 
 

@@ -8,18 +8,18 @@ import pytest
 from msgspec import structs
 
 from ripieno import Client
-from ripieno.orchestrator.client.credentials_file import FILE, Access
-from ripieno.orchestrator.client.errors import Refused
-from ripieno.orchestrator.client.script_access import ScriptConnection, make_script_token
 from ripieno.orchestrator.controller import attached_runs
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.autoscaling import Autoscaling, count_missing_workers
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.usage_and_quotas import Limits
-from ripieno.orchestrator.models.trial_checkpoints import find_search
-from ripieno.orchestrator.running import script_call_identity
-from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes
+from ripieno.orchestrator.runs.client.credentials_file import FILE, Access
+from ripieno.orchestrator.runs.client.errors import Refused
+from ripieno.orchestrator.runs.client.script_access import ScriptConnection, make_script_token
+from ripieno.orchestrator.runs.from_python import script_call_identity
+from ripieno.orchestrator.runtime.models.trial_checkpoints import find_search
+from ripieno.orchestrator.search.trials.objective_pickling import dump_bytes
 from ripieno.orchestrator.spec import Spec
 from ripieno.protos import controller_pb2 as pb
 from tests.unit.controller.test_node_placement import COMMAND, NodeCluster

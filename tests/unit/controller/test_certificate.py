@@ -9,9 +9,9 @@ import pytest
 from msgspec import structs
 
 from ripieno.cluster.worker_connections import self_signed_certificate
-from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.client.credentials_file import FILE, Access, ControllerUnreachable
-from ripieno.orchestrator.client.grpc_connection import SERVER_NAME
+from ripieno.orchestrator.runs.client.controller_client import Client
+from ripieno.orchestrator.runs.client.credentials_file import FILE, Access, ControllerUnreachable
+from ripieno.orchestrator.runs.client.grpc_connection import SERVER_NAME
 from tests.unit.controller.test_grpc_service import Controlled
 
 

@@ -10,7 +10,7 @@ import zipfile
 import pytest
 
 from ripieno.cluster.zip_archives import extract_files
-from ripieno.orchestrator.storage.user_code_archive import list_package_files, pack_folder
+from ripieno.orchestrator.engine.storage.user_code_archive import list_package_files, pack_folder
 from tests.support.user_projects import commit_all, git, write_files
 
 needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="needs git")

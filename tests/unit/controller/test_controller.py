@@ -12,14 +12,14 @@ from msgspec import structs
 from sqlalchemy import event
 
 from ripieno.cluster.launchers import GPU_TYPE, ResourceRequest
-from ripieno.orchestrator.client.run_status import DesiredState, Status
 from ripieno.orchestrator.controller.autoscaling import UNLIMITED, Autoscaling
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.node_monitor import NodeSettings
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import Controller
+from ripieno.orchestrator.controller.scheduling import POLICIES
 from ripieno.orchestrator.controller.usage_and_quotas import MONTH_S, NO_LIMITS, Limits
-from ripieno.orchestrator.scheduling import POLICIES
+from ripieno.orchestrator.runs.client.run_status import DesiredState, Status
 from ripieno.protos import controller_pb2 as pb
 from tests.support.virtual_engines import VirtualEngines
 from tests.support.virtual_nodes import PoolNodes, make_node

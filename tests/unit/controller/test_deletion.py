@@ -9,13 +9,13 @@ from unittest.mock import patch
 
 import pytest
 
-from ripieno.orchestrator import run_deletion
 from ripieno.orchestrator.controller import run_queue
 from ripieno.orchestrator.controller.engine_processes import get_log_path
 from ripieno.orchestrator.controller.run_deletion import DAY_S, PackageSweep, Retention, delete_runs
-from ripieno.orchestrator.journal.lock import JournalLock
-from ripieno.orchestrator.storage.run_index import INDEX_FILE
-from ripieno.orchestrator.tracking.run_id_file import save_identity
+from ripieno.orchestrator.engine.journal.lock import JournalLock
+from ripieno.orchestrator.engine.storage.run_index import INDEX_FILE
+from ripieno.orchestrator.runs import run_deletion
+from ripieno.orchestrator.runtime.result_files.run_id_file import save_identity
 from tests.support.message_assertions import Mentions
 from tests.unit.cli.test_commands import ripieno
 from tests.unit.controller.test_team_policy import add, connect

@@ -8,14 +8,14 @@ import pytest
 
 from ripieno.orchestrator.cli.temporary_controller import delete_without_controller
 from ripieno.orchestrator.cli.watch_command import find_halted
-from ripieno.orchestrator.client.errors import Refused
-from ripieno.orchestrator.client.submission import label_files
 from ripieno.orchestrator.controller.admin_settings import TeamPolicy, save_setting
 from ripieno.orchestrator.controller.run_queue import Attachment, Queue
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.runs.client.errors import Refused
+from ripieno.orchestrator.runs.client.submission import label_files
+from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.spec import SpecInvalid
-from ripieno.orchestrator.storage.run_folder import RunFolder
 from tests.support.user_projects import write_files
 from tests.unit.cli.test_run_listing import DONE, append, make
 from tests.unit.controller.test_controller import HOUR_S, Cluster

@@ -16,13 +16,13 @@ import pytest
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.controller.engine_processes import EngineExit, LocalEngines
 from ripieno.orchestrator.controller.run_queue import Entry
+from ripieno.orchestrator.engine.journal.lock import JournalLock
 from ripieno.orchestrator.errors import NoPlace
-from ripieno.orchestrator.journal.lock import JournalLock
-from ripieno.orchestrator.preflight.check_cluster_capacity import require_capacity
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight.check_cluster_capacity import require_capacity
+from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
+from ripieno.orchestrator.runtime.workers.resource_reservations import NODES_VARIABLE
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.workers.ray_prestart import Prestart
-from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE
 from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 
 

@@ -15,9 +15,6 @@ from msgspec import structs
 
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.orchestrator.cli.doctor_command import Finding, run_checks
-from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.client.credentials_file import FILE, VARIABLE, Access, ControllerUnreachable
-from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller import prometheus_metrics
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.engine_processes import get_log_path
@@ -27,14 +24,17 @@ from ripieno.orchestrator.controller.resource_request import RunResources
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.uploaded_code_store import PackageInvalid, Packages
 from ripieno.orchestrator.controller.usage_and_quotas import Limits
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch, Row
-from ripieno.orchestrator.running.controller_heartbeat import send_heartbeats
-from ripieno.orchestrator.running.stop_signal import NeverStop
+from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch, Row
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.user_code_archive import FolderTooLarge, pack_folder
+from ripieno.orchestrator.runs.client.controller_client import Client
+from ripieno.orchestrator.runs.client.credentials_file import FILE, VARIABLE, Access, ControllerUnreachable
+from ripieno.orchestrator.runs.client.errors import Refused
+from ripieno.orchestrator.runs.lifecycle.controller_heartbeat import send_heartbeats
+from ripieno.orchestrator.runs.lifecycle.stop_signal import NeverStop
+from ripieno.orchestrator.runtime.result_files.run_id_file import save_identity
+from ripieno.orchestrator.runtime.summary.run_outcome_file import save_outcome
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.storage.user_code_archive import FolderTooLarge, pack_folder
-from ripieno.orchestrator.summary.run_outcome_file import save_outcome
-from ripieno.orchestrator.tracking.run_id_file import save_identity
 from ripieno.protos import controller_pb2 as pb
 from tests.support.remote_worker import wait_until
 from tests.support.tracked_runs import started
@@ -113,7 +113,7 @@ def test_an_invalid_submission_is_rejected_and_not_queued(
     with pytest.raises(Refused, match=r"'begun'.* exists"):
         client.submit(DIGITS, name="begun")
     with monkeypatch.context() as older:
-        older.setattr("ripieno.orchestrator.client.grpc_connection.PROTOCOL", "0")
+        older.setattr("ripieno.orchestrator.runs.client.grpc_connection.PROTOCOL", "0")
         with pytest.raises(Refused, match=r"version 0.* version 1"):
             client.runs()
     monkeypatch.setattr("ripieno.orchestrator.controller.admission_control.SPEC_BYTES", 50)
@@ -258,7 +258,7 @@ def test_roles_limit_users_to_their_own_runs_until_access_is_revoked(
 def test_files_beside_a_spec_are_uploaded_to_a_remote_controller(
     controlled: Controlled, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ripieno.orchestrator.client.controller_client.UPLOAD_CHUNK_BYTES", 100)
+    monkeypatch.setattr("ripieno.orchestrator.runs.client.controller_client.UPLOAD_CHUNK_BYTES", 100)
     home = tmp_path / "home"
     (home / "specs").mkdir(parents=True)
     (home / "specs" / "train.json").write_text(json.dumps(DIGITS))
@@ -274,7 +274,7 @@ def test_files_beside_a_spec_are_uploaded_to_a_remote_controller(
     sent = {str(path.relative_to(first.cwd)) for path in Path(first.cwd).rglob("*") if path.is_file()}
     assert sent == {"mine.py", "specs/train.json"}
     assert Path(first.folder) == Path(first.cwd) / "specs"
-    monkeypatch.setattr("ripieno.orchestrator.storage.user_code_archive.MAX_PACKAGE_BYTES", 10)
+    monkeypatch.setattr("ripieno.orchestrator.engine.storage.user_code_archive.MAX_PACKAGE_BYTES", 10)
     with pytest.raises(FolderTooLarge, match=r"\.gitignore"):
         ann.submit("specs/train.json", name="c")
 

@@ -10,7 +10,7 @@ from ripieno.cluster.launchers import ResourceRequest, node_check
 from ripieno.cluster.launchers.node_check import CheckRequest, NodeCheck, NodeReport
 from ripieno.orchestrator.controller.node_check_scheduling import GATHER_S, OCCUPIED_S, PAUSE_S
 from ripieno.orchestrator.controller.node_table import load_nodes
-from ripieno.orchestrator.scheduling.node_health import RECHECK_S, Health, update_cordons
+from ripieno.orchestrator.controller.scheduling.node_health import RECHECK_S, Health, update_cordons
 from ripieno.protos import controller_pb2 as pb
 from tests.unit.controller.test_node_health import Checks, fail, list_states, read_notifications, start
 from tests.unit.controller.test_node_placement import NodeCluster

@@ -10,12 +10,12 @@ from prometheus_client import REGISTRY
 
 from ripieno.cluster.launchers import ResourceRequest
 from ripieno.cluster.launchers.node_check import CheckResult, NodeCheck, NodeReport
-from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller.cluster_capacity import drop_replaced_nodes
 from ripieno.orchestrator.controller.node_check_scheduling import PAUSE_S
 from ripieno.orchestrator.controller.node_table import load_nodes
-from ripieno.orchestrator.scheduling.node_health import CORDON_S, DAY_S, RECHECK_S
-from ripieno.orchestrator.ui.run_data_cache import Source
+from ripieno.orchestrator.controller.scheduling.node_health import CORDON_S, DAY_S, RECHECK_S
+from ripieno.orchestrator.runs.client.errors import Refused
+from ripieno.orchestrator.runs.web_ui.run_data_cache import Source
 from ripieno.protos import controller_pb2 as pb
 from tests.support.message_assertions import Mentions
 from tests.support.remote_worker import wait_until

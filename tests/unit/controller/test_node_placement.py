@@ -11,12 +11,12 @@ from ripieno.orchestrator.controller.node_monitor import NodeSettings
 from ripieno.orchestrator.controller.node_pools import count_pools
 from ripieno.orchestrator.controller.node_table import save_order
 from ripieno.orchestrator.controller.resource_request import compute_run_resources
+from ripieno.orchestrator.controller.scheduling import Goodput, decide
+from ripieno.orchestrator.controller.scheduling import cluster_model as model
+from ripieno.orchestrator.controller.scheduling.cluster_model import UNITS, Run, Shape, Slot, make_gpu_nodes
+from ripieno.orchestrator.controller.scheduling.loss_budget import LOSES_NOTHING
+from ripieno.orchestrator.controller.scheduling.node_health import Order
 from ripieno.orchestrator.controller.usage_and_quotas import Limits, sum_usage_h
-from ripieno.orchestrator.scheduling import Goodput, decide
-from ripieno.orchestrator.scheduling import cluster_model as model
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Run, Shape, Slot, make_gpu_nodes
-from ripieno.orchestrator.scheduling.loss_budget import LOSES_NOTHING
-from ripieno.orchestrator.scheduling.node_health import Order
 from ripieno.orchestrator.spec import Spec
 from ripieno.protos import controller_pb2 as pb
 from tests.support.virtual_nodes import make_node

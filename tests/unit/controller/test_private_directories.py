@@ -11,8 +11,8 @@ import pytest
 
 from ripieno.cluster.zip_archives import zip_files
 from ripieno.orchestrator.controller.uploaded_code_store import PackageInvalid, Packages
-from ripieno.orchestrator.storage.private_working_directory import PrivateDirectory
-from ripieno.orchestrator.workers.worker_launch import pack_code
+from ripieno.orchestrator.engine.storage.private_working_directory import PrivateDirectory
+from ripieno.orchestrator.runtime.workers.worker_launch import pack_code
 from tests.support.user_projects import write_files
 
 FILES = {"fit.py": "print(1)", "data/a.csv": "a\n1\n", "data/größe.txt": "", ".config": "x", "run.sh": "true"}

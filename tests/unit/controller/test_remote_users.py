@@ -14,10 +14,6 @@ from typer.testing import CliRunner
 
 from ripieno.cluster.worker_connections.self_signed_certificate import make_certificate
 from ripieno.orchestrator.cli import app
-from ripieno.orchestrator.client.controller_client import Client, TransferFailed, receive_output
-from ripieno.orchestrator.client.credentials_file import VARIABLE, Access, AccessFileInvalid
-from ripieno.orchestrator.client.errors import NotSubmitted, Refused
-from ripieno.orchestrator.client.grpc_connection import SERVER_NAME
 from ripieno.orchestrator.controller import remote_command_service, uploaded_code_store
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.database import DatabaseInvalid, QueueUnusable, take_database_password
@@ -30,13 +26,17 @@ from ripieno.orchestrator.controller.run_submission import (
     make_submission_environment,
     prepare_code,
 )
-from ripieno.orchestrator.environment.secrets import SecretInvalid
-from ripieno.orchestrator.journal.records import Ended, Started
-from ripieno.orchestrator.replay.stored_run_reader import read_run
+from ripieno.orchestrator.engine.journal.records import Ended, Started
+from ripieno.orchestrator.engine.storage.git_status import COMMIT_ENV
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.runs.client.controller_client import Client, TransferFailed, receive_output
+from ripieno.orchestrator.runs.client.credentials_file import VARIABLE, Access, AccessFileInvalid
+from ripieno.orchestrator.runs.client.errors import NotSubmitted, Refused
+from ripieno.orchestrator.runs.client.grpc_connection import SERVER_NAME
+from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+from ripieno.orchestrator.runtime.environment.secrets import SecretInvalid
+from ripieno.orchestrator.runtime.summary.model_hash_verification import hash_model_files
 from ripieno.orchestrator.spec import SpecInvalid
-from ripieno.orchestrator.storage.git_status import COMMIT_ENV
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.summary.model_hash_verification import hash_model_files
 from ripieno.protos import controller_pb2 as pb
 from tests.support.message_assertions import Mentions
 from tests.support.remote_worker import wait_until

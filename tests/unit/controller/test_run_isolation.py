@@ -9,9 +9,6 @@ import pytest
 from msgspec import structs
 
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.client.credentials_file import FILE, VARIABLE
-from ripieno.orchestrator.client.errors import Refused, TooManyRequests
 from ripieno.orchestrator.controller import prometheus_metrics, rpc_authorization
 from ripieno.orchestrator.controller.engine_processes import (
     EngineExit,
@@ -22,6 +19,9 @@ from ripieno.orchestrator.controller.engine_processes import (
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.run_transitions import UNCHECKED_S
 from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.runs.client.controller_client import Client
+from ripieno.orchestrator.runs.client.credentials_file import FILE, VARIABLE
+from ripieno.orchestrator.runs.client.errors import Refused, TooManyRequests
 from ripieno.protos import controller_pb2 as pb
 from tests.unit.cli.test_commands import ripieno
 from tests.unit.controller.test_controller import Cluster, entry

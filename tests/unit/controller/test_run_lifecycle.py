@@ -7,11 +7,11 @@ import re
 import pytest
 from msgspec import structs
 
-from ripieno.orchestrator.client.run_status import DesiredState, Status
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import NameTaken, Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import Controller
-from ripieno.orchestrator.scheduling import POLICIES
+from ripieno.orchestrator.controller.scheduling import POLICIES
+from ripieno.orchestrator.runs.client.run_status import DesiredState, Status
 from tests.support.virtual_engines import VirtualEngines
 from tests.unit.controller.test_controller import CAPACITY, Cluster, entry
 

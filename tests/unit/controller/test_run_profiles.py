@@ -5,12 +5,11 @@ from math import inf
 import pytest
 from msgspec import structs
 
-from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.heartbeats import HeartbeatState
 from ripieno.orchestrator.controller.run_accounting import estimate_stop_cost
 from ripieno.orchestrator.controller.run_profiles import get_profile
 from ripieno.orchestrator.controller.simulator.simulated_run import Workload
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     AUTOSAVE_AGE,
     AUTOSAVE_DURATION,
     AUTOSAVES,
@@ -22,7 +21,8 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Result,
     Work,
 )
-from ripieno.orchestrator.core.objective_function_trial_requests import RUN_TRIAL
+from ripieno.orchestrator.engine.core.objective_function_trial_requests import RUN_TRIAL
+from ripieno.orchestrator.runs.client.run_status import Status
 from ripieno.protos.controller_pb2 import Progress
 
 

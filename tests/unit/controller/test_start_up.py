@@ -8,11 +8,11 @@ import pytest
 from ripieno.cluster.launchers.node_grant import PendingStarts
 from ripieno.cluster.launchers.ray_queries import keep_sigterm_handler
 from ripieno.orchestrator.cli.interrupt_handling import Interrupts
-from ripieno.orchestrator.client.run_status import DesiredState
 from ripieno.orchestrator.controller.engine_processes import EngineExit
 from ripieno.orchestrator.controller.run_transitions import MAX_FAILED_STARTS, MAX_STOPPED_STARTS
-from ripieno.orchestrator.scheduling.node_health import CORDON_S, HOUR_S
-from ripieno.orchestrator.workers.start_report import BEGUN, StartReport
+from ripieno.orchestrator.controller.scheduling.node_health import CORDON_S, HOUR_S
+from ripieno.orchestrator.runs.client.run_status import DesiredState
+from ripieno.orchestrator.runtime.workers.start_report import BEGUN, StartReport
 from ripieno.protos import controller_pb2 as pb
 from tests.unit.controller.test_node_health import finish, list_states, start
 from tests.unit.controller.test_node_placement import COMMAND, NodeCluster

@@ -9,15 +9,15 @@ import pytest
 import yaml
 from msgspec import structs
 
-from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.client.errors import Refused
-from ripieno.orchestrator.client.run_status import DesiredState
 from ripieno.orchestrator.controller.admin_settings import parse_policy
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.resource_request import compute_run_resources
 from ripieno.orchestrator.controller.run_transitions import STOP_GRACE_S
 from ripieno.orchestrator.controller.usage_and_quotas import Limits
 from ripieno.orchestrator.controller.waiting_reasons import EXACT_POSITIONS
+from ripieno.orchestrator.runs.client.controller_client import Client
+from ripieno.orchestrator.runs.client.errors import Refused
+from ripieno.orchestrator.runs.client.run_status import DesiredState
 from ripieno.orchestrator.spec import Spec
 from tests.support.message_assertions import Mentions
 from tests.unit.cli.test_commands import ripieno

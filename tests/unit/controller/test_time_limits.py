@@ -10,7 +10,7 @@ from ripieno.orchestrator.controller import remote_command_service, uploaded_cod
 from ripieno.orchestrator.controller.node_table import load_nodes
 from ripieno.orchestrator.controller.run_deletion import SWEEP_S, PackageSweep, Retention
 from ripieno.orchestrator.controller.run_transitions import STOP_GRACE_S
-from ripieno.orchestrator.scheduling.node_health import (
+from ripieno.orchestrator.controller.scheduling.node_health import (
     CORDON_S,
     DAY_S,
     HOUR_S,

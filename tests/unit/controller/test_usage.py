@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import msgspec
 
-from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.grpc_service import describe_usage
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry
-from ripieno.orchestrator.core.event_and_action_types import HOST, Actions, EventBatch, Joined
-from ripieno.orchestrator.progress import ProgressTracker
-from ripieno.orchestrator.strategies.progress_bar_goal import Goal
+from ripieno.orchestrator.engine.core.event_and_action_types import HOST, Actions, EventBatch, Joined
+from ripieno.orchestrator.runs.client.run_status import Status
+from ripieno.orchestrator.runs.terminal import ProgressTracker
+from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
 from ripieno.protos import controller_pb2 as pb
 
 

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import pytest
 
-from ripieno.orchestrator.core.engine_interfaces import Strategy
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     AGGREGATOR,
     Actions,
     Cause,
@@ -28,9 +28,9 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkerAvailability,
     WorkResult,
 )
+from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import find_irreplaceable_refs, find_live_refs
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.running.engine_event_loop import list_cancelled_work
-from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_irreplaceable_refs, find_live_refs
+from ripieno.orchestrator.runs.lifecycle.engine_event_loop import list_cancelled_work
 from tests.support.invariant_checking_core import CheckedCore, copy_by_snapshot
 
 

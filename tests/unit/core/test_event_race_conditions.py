@@ -11,9 +11,9 @@ from random import Random
 import pytest
 from msgspec import Struct
 
-from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.engine_interfaces import Strategy
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core import Core
+from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     AGGREGATOR,
     CONTROL,
     WORKER,
@@ -39,7 +39,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkResult,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.running.engine_event_loop import list_cancelled_work
+from ripieno.orchestrator.runs.lifecycle.engine_event_loop import list_cancelled_work
 from tests.support.invariant_checking_core import CheckedCore, copy_by_snapshot
 from tests.unit.core.test_core import (
     Harness,

@@ -6,9 +6,9 @@ from math import inf
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import Cause, Counts, Failure, Place, Work
-from ripieno.orchestrator.core.retry_policy import RETRY_RULES, decide_retry
-from ripieno.orchestrator.core.worker_slot_assignment import Attempt
+from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Counts, Failure, Place, Work
+from ripieno.orchestrator.engine.core.retry_policy import RETRY_RULES, decide_retry
+from ripieno.orchestrator.engine.core.worker_slot_assignment import Attempt
 
 LIMITED = [cause for cause in RETRY_RULES if RETRY_RULES[cause].attempts < inf]
 

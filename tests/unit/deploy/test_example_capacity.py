@@ -7,8 +7,8 @@ import yaml
 
 from ripieno.cluster.launchers import ResourceRequest
 from ripieno.cluster.launchers.capacity_check import require_capacity
-from ripieno.orchestrator.preflight.validate_spec import check_statically
-from ripieno.orchestrator.workers.resource_reservations import list_initial_resources
+from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
+from ripieno.orchestrator.runtime.workers.resource_reservations import list_initial_resources
 
 ROOT = Path(__file__).parents[3]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ripieno.orchestrator.cli.log_config import log_to_stderr
-from ripieno.orchestrator.running.final_status_reporting import RunEnd
+from ripieno.orchestrator.runs.lifecycle.final_status_reporting import RunEnd
 
 
 def test_the_log_has_the_traceback_without_the_runs_local_variables(capsys: pytest.CaptureFixture[str]) -> None:

@@ -13,10 +13,10 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from ripieno import Split, Weighted
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
 from ripieno.trainers.weights.model_description import read_model_arguments
 from tests.support.digits_runs import make_virtual_opener, open_inline_pool
 from tests.support.digits_task import Digits

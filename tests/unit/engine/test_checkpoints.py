@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from safetensors.torch import load_file
 
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.trainers import fingerprint
 from ripieno.trainers.weights.model_description import read_model_arguments
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool

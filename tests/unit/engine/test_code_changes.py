@@ -9,21 +9,27 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from ripieno.orchestrator.core.event_and_action_types import Decision, EventBatch, Evidence, Work, WorkerAvailability
+from ripieno.orchestrator.engine.core.event_and_action_types import (
+    Decision,
+    EventBatch,
+    Evidence,
+    Work,
+    WorkerAvailability,
+)
+from ripieno.orchestrator.engine.journal import snapshots
+from ripieno.orchestrator.engine.journal.code_version import CodeVersion, get_code_version
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.journal.records import Resumed, Snapshot, Started
 from ripieno.orchestrator.errors import DecisionMismatch
-from ripieno.orchestrator.journal import snapshots
-from ripieno.orchestrator.journal.code_version import CodeVersion, get_code_version
-from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.journal.records import Resumed, Snapshot, Started
-from ripieno.orchestrator.quorum.fixed_backup_workers import Static
-from ripieno.orchestrator.replay.journal_replay import replay_decisions
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running import run_folder_creation as record
-from ripieno.orchestrator.running import run_lifecycle
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.lifecycle import run_folder_creation as record
+from ripieno.orchestrator.runs.lifecycle import run_lifecycle
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.replay.journal_replay import replay_decisions
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.strategies.training.sync_training import SyncTraining
-from ripieno.orchestrator.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Static
+from ripieno.orchestrator.train.strategy.sync_training import SyncTraining
 from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 
 OLD = CodeVersion("0.0.9", "0" * 64, get_code_version().computes)

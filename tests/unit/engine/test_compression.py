@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.engine_interfaces import Pool
-from ripieno.orchestrator.core.event_and_action_types import RESIDUAL, Ref
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.engine.core.engine_interfaces import Pool
+from ripieno.orchestrator.engine.core.event_and_action_types import RESIDUAL, Ref
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.spec import Spec, Times
-from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.trainers import Tensors
 from ripieno.trainers.weights.worker_local_tensor_placeholder import make_remote_ref
 from tests.support.digits_runs import StopAfter, digits_spec, make_deterministic_pool, open_inline_pool

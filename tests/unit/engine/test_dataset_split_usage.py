@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from ripieno.orchestrator.runs.verb_registry import list_used_splits
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.verbs.registry import list_used_splits
 
 SPACE = {"optimizer.lr": {"log": [0.01, 0.1]}}
 ALL = ("train", "validation", "test")

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from ripieno.orchestrator.engine.journal.file_journal import FileJournal
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import JournalHeld
-from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.running.existing_run_detection import FolderOccupied, SpecMismatch, find_existing_run
-from ripieno.orchestrator.running.run_folder_creation import create_run_folder
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.lifecycle.existing_run_detection import FolderOccupied, SpecMismatch, find_existing_run
+from ripieno.orchestrator.runs.lifecycle.run_folder_creation import create_run_folder
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.run_folder import RunFolder
 from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 
 

@@ -3,16 +3,16 @@
 import pytest
 
 import ripieno
-from ripieno.orchestrator.core.event_and_action_types import Cause, EventBatch, Failure, Joined, Left, Result
-from ripieno.orchestrator.core.objective_function_trial_requests import ENDED, METRIC, POINT, SECONDS
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.engine.core.event_and_action_types import Cause, EventBatch, Failure, Joined, Left, Result
+from ripieno.orchestrator.engine.core.objective_function_trial_requests import ENDED, METRIC, POINT, SECONDS
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.engine.worker_pools.in_process_pool import POOL_ENDED
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
+from ripieno.orchestrator.search.failed_leaders import find_failed_leaders
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.verbs.search.failed_leaders import find_failed_leaders
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.worker_pools.in_process_pool import POOL_ENDED
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from tests.support.digits_runs import StopAfter, make_deterministic_pool
 from tests.unit.engine.test_objective_search import describe as describe_function
 from tests.unit.engine.test_search_run import search_spec

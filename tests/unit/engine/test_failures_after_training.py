@@ -10,14 +10,14 @@ import pytest
 from torch import Tensor, nn
 from torch.utils.data import Dataset, Subset
 
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
-from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.multi_stage_run import resume_chain, run_chain
-from ripieno.orchestrator.running.run_lifecycle import resume, start, summarize_journal
+from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.runs.lifecycle.multi_stage_run import resume_chain, run_chain
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start, summarize_journal
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.trainers import Split
 from tests.support.digits_runs import open_inline_pool
 from tests.support.digits_task import Digits

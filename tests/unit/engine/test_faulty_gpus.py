@@ -3,14 +3,14 @@
 import pytest
 import torch
 
-from ripieno.orchestrator.core.event_and_action_types import Cause
-from ripieno.orchestrator.worker_pools.worker_health_checks import (
+from ripieno.orchestrator.engine.core.event_and_action_types import Cause
+from ripieno.orchestrator.engine.worker_pools.worker_health_checks import (
     CHECK_INTERVAL_S,
     MIN_RESULTS,
     FaultyGpuDetector,
     StragglerDetector,
 )
-from ripieno.orchestrator.workers.work_item_execution import classify_error
+from ripieno.orchestrator.runtime.workers.work_item_execution import classify_error
 
 
 def test_a_gpu_is_faulty_after_three_work_items_that_fail_nowhere_else():

@@ -10,11 +10,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
 from tests.support.digits_runs import StopAfter, make_virtual_opener, open_inline_pool
 from tests.support.soak_marks import soak_only
 

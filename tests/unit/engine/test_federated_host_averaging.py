@@ -10,14 +10,14 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from ripieno.orchestrator.core.event_and_action_types import REMOTE, Actions, EventBatch, Joined, Work
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.engine.core.event_and_action_types import REMOTE, Actions, EventBatch, Joined, Work
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.run_outcome_types import Outcome
-from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from tests.support.digits_task import Digits
 
 ROUNDS, CLIENTS, WORKERS = 2, 7, 2

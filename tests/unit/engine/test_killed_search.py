@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
-from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.journal.records import Snapshot, Started
-from ripieno.orchestrator.running.restore_from_journal import restore_core
-from ripieno.orchestrator.running.run_lifecycle import resume, start
-from ripieno.orchestrator.running.run_storage_handles import open_run
+from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.journal.file_journal import FileJournal
+from ripieno.orchestrator.engine.journal.records import Snapshot, Started
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import find_live_refs
+from ripieno.orchestrator.runs.lifecycle.restore_from_journal import restore_core
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.lifecycle.run_storage_handles import open_run
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs
 from tests.support.digits_runs import open_inline_pool
 from tests.support.digits_task import Digits
 from tests.support.forked_command import Command
@@ -40,7 +40,7 @@ class Killer:
 
 def use_own_memory(patch: pytest.MonkeyPatch, folder: Path) -> None:
     """Use private shared memory, because other tests' runs would clean up after the killed one."""
-    for module in ("storage.run_folder", "running.run_storage_handles"):
+    for module in ("engine.storage.run_folder", "runs.lifecycle.run_storage_handles"):
         patch.setattr(f"ripieno.orchestrator.{module}.SHM_ROOT", folder)
 
 

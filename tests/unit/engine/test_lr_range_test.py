@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.lr_range_test import FACTOR, LOW, CurveRecorder, RangeTestUnsupported, range_test
-from ripieno.orchestrator.running.run_lifecycle import start
-from ripieno.orchestrator.running.stop_signal import NeverStop
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.stop_signal import NeverStop
+from ripieno.orchestrator.runs.lr_range_test import FACTOR, LOW, CurveRecorder, RangeTestUnsupported, range_test
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.trainers.training.lr_range_test_curve import RangeCurve
 from tests.support.digits_runs import digits_spec, open_inline_pool
 

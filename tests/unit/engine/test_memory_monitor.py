@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.running.memory_monitor import MemoryMonitor
+from ripieno.orchestrator.runs.lifecycle.memory_monitor import MemoryMonitor
 
 
 def test_child_processes_and_hard_linked_files_are_counted_once(tmp_path: Path) -> None:

@@ -15,11 +15,11 @@ from torch.nn.functional import mse_loss
 from torch.utils.data import TensorDataset
 
 from ripieno import Task, load
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import SpecInvalid
-from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from tests.support.digits_runs import open_inline_pool
 from tests.unit.engine.test_merge_run import table
 

@@ -14,15 +14,15 @@ from torch import nn
 from torch.nn.functional import mse_loss
 
 from ripieno import load
-from ripieno.orchestrator.models.merge_input_validation import ModelsNotMergeable
-from ripieno.orchestrator.models.model_reference_resolution import SourceMissing, find_models
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.merge.merge_input_validation import ModelsNotMergeable
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.models.model_reference_resolution import SourceMissing, find_models
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.runtime.workers.worker_launch import OpenPool
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.summary.run_outcome_types import Outcome
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
-from ripieno.orchestrator.workers.worker_launch import OpenPool
 from ripieno.trainers import Split, build_model, unflatten
 from ripieno.trainers.merging.ensembles.ensemble import Ensemble, Stacked
 from ripieno.trainers.merging.io.checkpoint_reader import SafetensorsFile

@@ -8,10 +8,10 @@ from shutil import copyfile
 
 import pytest
 
+from ripieno.orchestrator.engine.journal.file_journal import FileJournal
+from ripieno.orchestrator.engine.journal.reader import JournalReader, list_segments
 from ripieno.orchestrator.errors import JournalDamaged
-from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.journal.reader import JournalReader, list_segments
-from ripieno.orchestrator.running import run_lifecycle
+from ripieno.orchestrator.runs.lifecycle import run_lifecycle
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener
 
 

@@ -8,19 +8,19 @@ from tempfile import TemporaryDirectory
 import pytest
 
 import ripieno
-from ripieno.orchestrator.core.event_and_action_types import Cause, EventBatch, Failure, Joined, Left, Result
+from ripieno.orchestrator.engine.core.event_and_action_types import Cause, EventBatch, Failure, Joined, Left, Result
+from ripieno.orchestrator.engine.journal.snapshots import from_json, to_json
+from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.external_programs.arguments import build_arguments
-from ripieno.orchestrator.journal.snapshots import from_json, to_json
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running.run_folder_creation import build_start_record
-from ripieno.orchestrator.search_objectives.trial_executor import ObjectiveExecutor
-from ripieno.orchestrator.searching.searchers import SEARCHERS
+from ripieno.orchestrator.runs.lifecycle.run_folder_creation import build_start_record
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.scripts.launch.arguments import build_arguments
+from ripieno.orchestrator.search.methods.searchers import SEARCHERS
+from ripieno.orchestrator.search.trials.search_trial_worker import build_objective_settings
+from ripieno.orchestrator.search.trials.trial_executor import ObjectiveExecutor
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
-from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
-from ripieno.orchestrator.workers.search_trial_worker import build_objective_settings
 from tests.support.search_objectives import compute_loss, iterative
 from tests.support.trial_tables import list_rows
 

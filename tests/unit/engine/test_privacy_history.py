@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from safetensors.torch import load_file, save_file
 
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.federate.privacy_report import report_client_privacy, report_sample_privacy_bound
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.verbs.federate.privacy_report import report_client_privacy, report_sample_privacy_bound
 from ripieno.trainers.training.privacy_accounting import compute_epsilon
 from tests.support.digits_runs import open_inline_pool
 from tests.support.merge_command import run_merge_command

@@ -7,9 +7,9 @@ import msgspec
 import numpy
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import Counts, Place, Work
+from ripieno.orchestrator.engine.core.event_and_action_types import Counts, Place, Work
+from ripieno.orchestrator.runtime.workers.rpc_serialization import decode_arguments, decode_result, encode_value
 from ripieno.orchestrator.spec.validation_errors import Violation
-from ripieno.orchestrator.workers.rpc_serialization import decode_arguments, decode_result, encode_value
 
 
 def function(folder, work: Work, file: Path, data: bytes, number: float) -> list[Violation]:

@@ -16,18 +16,18 @@ from torch import nn
 from torch.nn import functional
 
 from ripieno.orchestrator.cli.run_output_formatting import render_outcome
-from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.journal_replay import replay_actions
-from ripieno.orchestrator.replay.stored_run_reader import read_run
-from ripieno.orchestrator.running.multi_stage_run import run_chain
-from ripieno.orchestrator.running.run_lifecycle import resume, start, summarize_journal
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.runs.lifecycle.multi_stage_run import run_chain
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start, summarize_journal
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.replay.journal_replay import replay_actions
+from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.runs.statistics.time_saved import estimate_time_saved
+from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.run_outcome_file import load_outcome
-from ripieno.orchestrator.summary.run_outcome_types import Outcome
-from ripieno.orchestrator.summary.time_saved import estimate_time_saved
 from ripieno.orchestrator.text_formatting import format_progress
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.trainers import Split, build_model
 from ripieno.trainers.weights.model_description import read_model_arguments
 from tests.support.digits_runs import StopAfter, open_inline_pool

@@ -14,23 +14,23 @@ from safetensors.torch import load_file, load_model
 from torch.nn import functional
 
 from ripieno.cluster.shared_memory import SharedFolder, SharedMemoryFull
-from ripieno.orchestrator.core.engine_interfaces import Pool
-from ripieno.orchestrator.core.event_and_action_types import DecisionRecord, Ref, Work
+from ripieno.orchestrator.engine.core.engine_interfaces import Pool
+from ripieno.orchestrator.engine.core.event_and_action_types import DecisionRecord, Ref, Work
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.journal.records import Ended, Resumed, Started
+from ripieno.orchestrator.engine.storage.run_folder import get_shared_memory_path
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
 from ripieno.orchestrator.errors import CopyConflict, JournalDamaged, RunExists, RunExistsInStorage, ValueStoreFull
-from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.journal.records import Ended, Resumed, Started
-from ripieno.orchestrator.models.final_checkpoint import load_final_checkpoint
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.journal_replay import ReplayCheck, replay_decisions
-from ripieno.orchestrator.replay.restore_backup import fetch_run
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.replay.journal_replay import ReplayCheck, replay_decisions
+from ripieno.orchestrator.runs.replay.restore_backup import fetch_run
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.runtime.models.final_checkpoint import load_final_checkpoint
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
-from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.trainers import Context, Split
 from ripieno.trainers.training.epoch_batches import make_permutation
 from tests.support.digits_runs import (

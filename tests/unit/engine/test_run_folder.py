@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from ripieno.cluster.worker_connections.grpc_settings import FRAMES_FILE, SOCKET_FILE
-from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
+from ripieno.orchestrator.engine.storage.run_folder import get_shared_memory_path
 
 SOCKET_BYTES = 107
 """The longest name that Linux gives a unix socket."""

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from ripieno.orchestrator.verbs.registry import get_verb
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
+from ripieno.orchestrator.runs.verb_registry import get_verb
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from tests.support.digits_runs import digits_spec
 from tests.support.message_assertions import Mentions
 

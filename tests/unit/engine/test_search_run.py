@@ -10,22 +10,26 @@ import pyarrow as pa
 import pytest
 from safetensors.torch import load_file
 
-from ripieno.orchestrator.models.model_reference_resolution import SourceMissing, find_models, load_model_tensors
-from ripieno.orchestrator.replay.journal_replay import ReplayCheck
-from ripieno.orchestrator.replay.stored_run_reader import read_run
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.checkpoint_writing import ModelWriter
-from ripieno.orchestrator.running.recovery_and_export_executor import DirectExecutor
-from ripieno.orchestrator.running.run_lifecycle import resume, start
-from ripieno.orchestrator.searching.trial_score import compute_pareto_front
+from ripieno.orchestrator.engine.spaces.trial_score import compute_pareto_front
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.runs.lifecycle.checkpoint_writing import ModelWriter
+from ripieno.orchestrator.runs.lifecycle.recovery_and_export_executor import DirectExecutor
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.replay.journal_replay import ReplayCheck
+from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.runs.verb_registry import FinishedRun, get_verb
+from ripieno.orchestrator.runtime.models.model_reference_resolution import (
+    SourceMissing,
+    find_models,
+    load_model_tensors,
+)
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.summary.run_outcome_types import Outcome
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.registry import FinishedRun, get_verb
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.trainers import Split
 from ripieno.trainers.weights.model_description import read_model_arguments
 from tests.support.digits_runs import StopAfter, make_virtual_opener

@@ -9,17 +9,17 @@ import torch
 from torch import Tensor
 
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.engine_interfaces import Pool
-from ripieno.orchestrator.core.event_and_action_types import Cause, Failure, Ref, Work
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.engine.core.engine_interfaces import Pool
+from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure, Ref, Work
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.federate.strategy.secure_aggregation import KINDS
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.verbs.federate.strategy.secure_aggregation import KINDS
-from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.trainers.operations.federate.secure_aggregation import SCALE
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 

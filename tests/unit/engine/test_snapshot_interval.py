@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import EXPORT, EventBatch, Ref, Result, Work, WorkResult
-from ripieno.orchestrator.running.run_lifecycle import SnapshotInterval
-from ripieno.orchestrator.strategies.training.all_reduce_state import Exchange, LoggedStep, Snapshot
-from ripieno.orchestrator.strategies.training.step_replay_log import is_snapshot_due, take_shard
+from ripieno.orchestrator.engine.core.event_and_action_types import EXPORT, EventBatch, Ref, Result, Work, WorkResult
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import SnapshotInterval
+from ripieno.orchestrator.train.strategy.all_reduce_state import Exchange, LoggedStep, Snapshot
+from ripieno.orchestrator.train.strategy.step_replay_log import is_snapshot_due, take_shard
 
 
 @pytest.mark.parametrize(

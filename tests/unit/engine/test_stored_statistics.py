@@ -1,13 +1,13 @@
 """Statistics in snapshots equal those of the whole journal, and do not grow with the run."""
 
-from ripieno.orchestrator.html_report.chart_data import History, read_history
-from ripieno.orchestrator.journal.stored_statistics import decode_statistics
-from ripieno.orchestrator.progress.progress_statistics import ProgressTracker
-from ripieno.orchestrator.replay.live_journal_reader import JournalFollower
-from ripieno.orchestrator.replay.stored_run_reader import read_run
-from ripieno.orchestrator.running.run_lifecycle import resume, start
-from ripieno.orchestrator.running.whole_run_statistics import TrainingStatistics
-from ripieno.orchestrator.strategies.progress_bar_goal import Goal
+from ripieno.orchestrator.engine.journal.stored_statistics import decode_statistics
+from ripieno.orchestrator.runs.html_report.chart_data import History, read_history
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.lifecycle.whole_run_statistics import TrainingStatistics
+from ripieno.orchestrator.runs.replay.live_journal_reader import JournalFollower
+from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+from ripieno.orchestrator.runs.terminal.progress_statistics import ProgressTracker
+from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener
 from tests.support.recorded_events import make_spec, record_event_batches
 

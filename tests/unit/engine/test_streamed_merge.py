@@ -15,15 +15,15 @@ from typing import Any
 import pytest
 import torch
 
-from ripieno.orchestrator.models.model_reference_resolution import SourceMissing, find_models
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import resume, start
-from ripieno.orchestrator.running.run_plan_preview import plan_run
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.lifecycle.run_plan_preview import plan_run
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.models.model_reference_resolution import SourceMissing, find_models
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.runtime.workers.worker_launch import OpenPool
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.summary.run_outcome_types import Outcome
-from ripieno.orchestrator.workers.worker_launch import OpenPool
 from ripieno.trainers import encode
 from ripieno.trainers.merging import Plan, get_method, merge_to_folder, open_source
 from ripieno.trainers.merging.io.shard_writer import MANIFEST, SHARD_LOG, UNFINISHED

@@ -6,7 +6,7 @@ from itertools import count
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     PREPARE,
     Actions,
     Assignment,
@@ -15,10 +15,10 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Result,
     Work,
 )
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.runs.statistics.time_saved import FullQuorumEstimate, estimate_time_saved
+from ripieno.orchestrator.runtime.summary.worker_timings import Timings
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.time_saved import FullQuorumEstimate, estimate_time_saved
-from ripieno.orchestrator.summary.worker_timings import Timings
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
 from tests.support.recorded_events import make_spec, simulate_run
 
 STEPS = 10

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from tests.support import arrow_task
 from tests.support.digits_runs import open_inline_pool

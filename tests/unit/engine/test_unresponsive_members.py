@@ -1,6 +1,6 @@
 """Detection of unresponsive members in a collective exchange."""
 
-from ripieno.orchestrator.worker_pools.worker_health_checks import SilenceDetector
+from ripieno.orchestrator.engine.worker_pools.worker_health_checks import SilenceDetector
 
 
 def check_twice(detector, **heard_s):

@@ -10,13 +10,13 @@ import pyarrow as pa
 import pytest
 from mlflow import MlflowClient
 
-from ripieno.orchestrator.models.model_reference_resolution import SourceMissing
-from ripieno.orchestrator.models.trial_table_rows import TrialRow, build_trial_table
-from ripieno.orchestrator.result_files.arrow_tables import write_arrow
-from ripieno.orchestrator.searching.space_parsing import read_space
+from ripieno.orchestrator.engine.spaces.space_parsing import read_space
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.runtime.models.model_reference_resolution import SourceMissing
+from ripieno.orchestrator.runtime.models.trial_table_rows import TrialRow, build_trial_table
+from ripieno.orchestrator.runtime.result_files.arrow_tables import write_arrow
+from ripieno.orchestrator.search.earlier_search import WarmStartInvalid, resolve_earlier_search
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.verbs.search.earlier_search import WarmStartInvalid, resolve_earlier_search
 from tests.support.tracked_runs import sqlite_uri
 
 pytestmark = pytest.mark.slow

@@ -11,16 +11,16 @@ from pathlib import Path
 import pytest
 
 from ripieno.cluster.worker_connections import SessionCredentials
-from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.multi_stage_run import resume_chain, run_chain
-from ripieno.orchestrator.running.run_folder_creation import build_start_record
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.lifecycle.multi_stage_run import resume_chain, run_chain
+from ripieno.orchestrator.runs.lifecycle.run_folder_creation import build_start_record
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.runtime.workers.python_hash_seed import HASH_SEED
+from ripieno.orchestrator.runtime.workers.worker_launch import describe_members
+from ripieno.orchestrator.runtime.workers.worker_main_loop import prepare
+from ripieno.orchestrator.runtime.workers.worker_process_setup import TaskSettings
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.run_outcome_types import Outcome
-from ripieno.orchestrator.workers.python_hash_seed import HASH_SEED
-from ripieno.orchestrator.workers.worker_launch import describe_members
-from ripieno.orchestrator.workers.worker_main_loop import prepare
-from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 
 TASK = """
@@ -110,7 +110,8 @@ def test_workers_use_the_runs_original_working_directory(
 
 def test_every_process_of_a_run_has_the_same_hash_seed(tmp_path: Path) -> None:
     calls = (
-        "from ripieno.orchestrator.workers.python_hash_seed import init_command; init_command(); print(hash('word'))"
+        "from ripieno.orchestrator.runtime.workers.python_hash_seed import init_command; "
+        "init_command(); print(hash('word'))"
     )
     ours = {name: value for name, value in os.environ.items() if name != HASH_SEED}
     left, zero, other = (

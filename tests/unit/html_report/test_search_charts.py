@@ -5,17 +5,17 @@ from __future__ import annotations
 from math import log10
 from pathlib import Path
 
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch, Row
-from ripieno.orchestrator.html_report.chart_data import History
-from ripieno.orchestrator.html_report.plotly_figure import convert_chart
-from ripieno.orchestrator.html_report.run_charts_and_metrics import chart_entropy, load_tables
-from ripieno.orchestrator.models.trial_table_rows import TrialRow, build_trial_table
-from ripieno.orchestrator.searching.hyperparameter_importance import Importance, compute_importances
-from ripieno.orchestrator.searching.searcher_interface import Scope, TrialRecord
-from ripieno.orchestrator.searching.space_parsing import read_space
-from ripieno.orchestrator.searching.trial_score import WORST
-from ripieno.orchestrator.verbs.search.results.charts import TrialCharts, chart_importance
-from ripieno.orchestrator.verbs.search.results.tables import write_importance
+from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch, Row
+from ripieno.orchestrator.engine.spaces.space_parsing import read_space
+from ripieno.orchestrator.engine.spaces.trial_score import WORST
+from ripieno.orchestrator.runs.html_report.chart_data import History
+from ripieno.orchestrator.runs.html_report.plotly_figure import convert_chart
+from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import chart_entropy, load_tables
+from ripieno.orchestrator.runtime.models.trial_table_rows import TrialRow, build_trial_table
+from ripieno.orchestrator.search.methods.hyperparameter_importance import Importance, compute_importances
+from ripieno.orchestrator.search.methods.searcher_interface import Scope, TrialRecord
+from ripieno.orchestrator.search.results.charts import TrialCharts, chart_importance
+from ripieno.orchestrator.search.results.tables import write_importance
 
 SPACE, _ = read_space(
     {"a": {"float": [0, 1]}, "b": {"log": [0.001, 1]}, "c": {"choice": {"x": {"d": {"int": [1, 3]}}, "y": {}}}}

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from math import nan
 
-from ripieno.orchestrator.html_report.plotly_figure import convert_chart
-from ripieno.orchestrator.verbs.merge.results.charts import chart_candidates
-from ripieno.orchestrator.verbs.merge.results.tables import MergeRow, build_merge_table
+from ripieno.orchestrator.merge.results.charts import chart_candidates
+from ripieno.orchestrator.merge.results.tables import MergeRow, build_merge_table
+from ripieno.orchestrator.runs.html_report.plotly_figure import convert_chart
 
 
 def test_candidates_are_plotted_in_order_without_the_discarded_ones() -> None:

@@ -5,15 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import EventBatch
+from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch
+from ripieno.orchestrator.engine.journal.backup import JournalBackup
+from ripieno.orchestrator.engine.journal.file_journal import FileJournal
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.journal.snapshots import Snapshots
+from ripieno.orchestrator.engine.storage.file_store import Storage
 from ripieno.orchestrator.errors import CopyConflict, JournalDamaged
-from ripieno.orchestrator.journal.backup import JournalBackup
-from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.journal.snapshots import Snapshots
-from ripieno.orchestrator.replay.restore_backup import NameInvalid, fetch_run
-from ripieno.orchestrator.storage.file_store import Storage
+from ripieno.orchestrator.runs.replay.restore_backup import NameInvalid, fetch_run
 
 RUN = "r-7f3"
 STARTED = Started(RUN, {}, "", "", None, 0, "")

@@ -13,14 +13,14 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.event_and_action_types import EventBatch, Ref, Result
+from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Ref, Result
+from ripieno.orchestrator.engine.journal.file_journal import FileJournal
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.journal.record_serialization import encode
+from ripieno.orchestrator.engine.journal.records import Record, Started
+from ripieno.orchestrator.engine.journal.segment_file_format import SegmentReader
+from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.errors import JournalDamaged, JournalHeld, JournalLost
-from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.journal.record_serialization import encode
-from ripieno.orchestrator.journal.records import Record, Started
-from ripieno.orchestrator.journal.segment_file_format import SegmentReader
-from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from tests.support.hypothesis_records import records
 from tests.support.soak_marks import soak_only
 
@@ -207,7 +207,8 @@ class TestLock:
     def test_a_second_engine_gets_an_error_that_names_the_writer(self, tmp_path: Path) -> None:
         program = (
             "import sys, "
-            "signal; from pathlib import Path; from ripieno.orchestrator.journal.file_journal import FileJournal\n"
+            "signal; from pathlib import Path\n"
+            "from ripieno.orchestrator.engine.journal.file_journal import FileJournal\n"
             f"journal = FileJournal(Path(sys.argv[1]), {RUN!r}); print('open', flush=True); signal.pause()"
         )
         holder = subprocess.Popen([sys.executable, "-c", program, str(tmp_path)], stdout=subprocess.PIPE, text=True)
@@ -414,8 +415,9 @@ class TestStraySegments:
 @pytest.mark.slow
 def test_appended_records_survive_sigkill(tmp_path: Path) -> None:
     program = (
-        "import sys; from pathlib import Path; from ripieno.orchestrator.journal.file_journal import FileJournal\n"
-        "from ripieno.orchestrator.core.event_and_action_types import EventBatch as Wake\n"
+        "import sys; from pathlib import Path\n"
+        "from ripieno.orchestrator.engine.journal.file_journal import FileJournal\n"
+        "from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch as Wake\n"
         f"journal = FileJournal(Path(sys.argv[1]), {RUN!r}, segment_bytes=2000)\n"
         "for number in range(10**9):\n"
         "    journal.append(Wake(float(number), ()))\n"
@@ -439,8 +441,8 @@ def test_a_full_disk_is_an_error_and_leaves_the_journal_whole(tmp_path: Path) ->
     """The file size limit simulates the full disk, since it also cuts a write short."""
     program = (
         "import resource, "
-        "sys; from pathlib import Path; from ripieno.orchestrator.journal.file_journal import FileJournal\n"
-        "from ripieno.orchestrator.core.event_and_action_types import EventBatch as Wake\n"
+        "sys; from pathlib import Path; from ripieno.orchestrator.engine.journal.file_journal import FileJournal\n"
+        "from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch as Wake\n"
         "import signal; signal.signal(signal.SIGXFSZ, signal.SIG_IGN)\n"
         f"journal = FileJournal(Path(sys.argv[1]), {RUN!r}); number = 0\n"
         "resource.setrlimit(resource.RLIMIT_FSIZE, (1000, 1000))\n"

@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from ripieno.orchestrator.core.event_and_action_types import EventBatch
+from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch
+from ripieno.orchestrator.engine.journal.code_version import get_code_version
+from ripieno.orchestrator.engine.journal.file_journal import FileJournal
+from ripieno.orchestrator.engine.journal.in_memory_journal import MemoryJournal
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.journal.snapshots import RestorePoint, Snapshots
 from ripieno.orchestrator.errors import JournalDamaged
-from ripieno.orchestrator.journal.code_version import get_code_version
-from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.journal.in_memory_journal import MemoryJournal
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.journal.snapshots import RestorePoint, Snapshots
 
 STARTED = Started("r-7f3", {}, "", "", None, 0, "")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ripieno.orchestrator.cli.run_output_formatting import render_text
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     NO_ACTIONS,
     Actions,
     Assignment,
@@ -20,14 +20,14 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Work,
     WorkResult,
 )
-from ripieno.orchestrator.progress.progress_statistics import Frame, ProgressTracker
-from ripieno.orchestrator.progress.terminal_display import render_frame
-from ripieno.orchestrator.progress.text_and_json_output import format_state
+from ripieno.orchestrator.runs.statistics.run_statistics import Summary
+from ripieno.orchestrator.runs.terminal.progress_statistics import Frame, ProgressTracker
+from ripieno.orchestrator.runs.terminal.terminal_display import render_frame
+from ripieno.orchestrator.runs.terminal.text_and_json_output import format_state
+from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
+from ripieno.orchestrator.runtime.summary.run_outcome_types import MAX_WORKERS_SHOWN
+from ripieno.orchestrator.scripts.command.verb_definition import COMMAND
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.strategies.progress_bar_goal import Goal
-from ripieno.orchestrator.summary.run_outcome_types import MAX_WORKERS_SHOWN
-from ripieno.orchestrator.summary.run_statistics import Summary
-from ripieno.orchestrator.verbs.command.verb_definition import COMMAND
 from tests.support.recorded_events import SAMPLES, make_spec, record_event_batches
 
 MIDWAY = 20

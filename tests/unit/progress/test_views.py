@@ -8,16 +8,16 @@ import json
 import pytest
 from rich.console import Console
 
-from ripieno.orchestrator.core.event_and_action_types import Actions, Decision, DecisionRecord, EventBatch, Row
-from ripieno.orchestrator.progress import (
+from ripieno.orchestrator.engine.core.event_and_action_types import Actions, Decision, DecisionRecord, EventBatch, Row
+from ripieno.orchestrator.runs.terminal import (
     ProgressTracker,
     View,
     open_plain_view,
     terminal_display,
     text_and_json_output,
 )
-from ripieno.orchestrator.progress.progress_statistics import Frame
-from ripieno.orchestrator.strategies.progress_bar_goal import Goal
+from ripieno.orchestrator.runs.terminal.progress_statistics import Frame
+from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
 from tests.support.recorded_events import make_spec, record_event_batches
 
 MIDWAY = 121
@@ -70,7 +70,7 @@ def test_the_log_view_prints_nothing_twice() -> None:
 
 def test_the_clock_never_runs_backwards(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = [100.0]
-    monkeypatch.setattr("ripieno.orchestrator.progress.live_view.monotonic", lambda: now_s[0])
+    monkeypatch.setattr("ripieno.orchestrator.runs.terminal.live_view.monotonic", lambda: now_s[0])
     view = View(Goal("epoch", 1.0, "epochs"), lambda frame, updates: None, 10.0)
     now_s[0] = 103.0  # setup before the run's clock starts
     readings = [view.read_clock()]

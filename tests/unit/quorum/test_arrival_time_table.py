@@ -9,8 +9,12 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 from sklearn.isotonic import IsotonicRegression
 
-from ripieno.orchestrator.core.event_and_action_types import Arrivals
-from ripieno.orchestrator.quorum.arrival_time_estimation import fit_monotone, fit_order_table, parse_rank_times
+from ripieno.orchestrator.engine.core.event_and_action_types import Arrivals
+from ripieno.orchestrator.train.backup_workers.arrival_time_estimation import (
+    fit_monotone,
+    fit_order_table,
+    parse_rank_times,
+)
 
 sides = st.integers(1, 6)
 

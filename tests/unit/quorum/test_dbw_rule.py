@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.quorum.loss_and_gradient_norms import Step
-from ripieno.orchestrator.quorum.original_dynamic_backup_workers import Landscape, maximize_decrease_rate
-from ripieno.orchestrator.quorum.round_time_estimates import RoundTimes
+from ripieno.orchestrator.train.backup_workers.loss_and_gradient_norms import Step
+from ripieno.orchestrator.train.backup_workers.original_dynamic_backup_workers import Landscape, maximize_decrease_rate
+from ripieno.orchestrator.train.backup_workers.round_time_estimates import RoundTimes
 
 STEP = Step(loss=1.0, k=8, sum_norm2=8.0, norm2=0.5, learning_rate=0.1)
 any_landscape = st.builds(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.event_and_action_types import Evidence
-from ripieno.orchestrator.quorum import MIN_RESULTS, Deadline, MinimumResults, make_quorum
+from ripieno.orchestrator.engine.core.event_and_action_types import Evidence
+from ripieno.orchestrator.train.backup_workers import MIN_RESULTS, Deadline, MinimumResults, make_quorum
 from ripieno.testing.random_quorum_inputs import evidences
 
 

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.quorum.dynamic_backup_workers import Progress, maximize_progress_rate
-from ripieno.orchestrator.quorum.loss_and_gradient_norms import Step
-from ripieno.orchestrator.quorum.round_time_estimates import RoundTimes
+from ripieno.orchestrator.train.backup_workers.dynamic_backup_workers import Progress, maximize_progress_rate
+from ripieno.orchestrator.train.backup_workers.loss_and_gradient_norms import Step
+from ripieno.orchestrator.train.backup_workers.round_time_estimates import RoundTimes
 
 STEP = Step(loss=1.0, k=16, sum_norm2=16.0, norm2=0.5, learning_rate=0.1)
 any_step = st.builds(Step, st.just(1.0), st.just(16), st.just(16.0), st.just(0.5), st.floats(1e-3, 10), st.floats(0, 1))

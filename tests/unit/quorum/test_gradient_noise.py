@@ -5,14 +5,14 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from ripieno.orchestrator.quorum.gradient_noise_estimation import (
+from ripieno.orchestrator.train.backup_workers.gradient_noise_estimation import (
     StepEstimates,
     estimate_curvature_from_losses,
     estimate_curvature_from_step,
     estimate_gradient_norm2,
     estimate_variance,
 )
-from ripieno.orchestrator.quorum.loss_and_gradient_norms import Step
+from ripieno.orchestrator.train.backup_workers.loss_and_gradient_norms import Step
 
 SIZE, VARIANCE, NORM2, CURVATURE, ETA = 8, 3.0, 0.5, 2.0, 0.05
 TRUE = np.full(SIZE, (NORM2 / SIZE) ** 0.5)

@@ -8,12 +8,12 @@ from statistics import fmean
 import numpy as np
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import Decision, Evidence, Late, Ref, Work
-from ripieno.orchestrator.quorum.round_time_estimates import RoundTimes
-from ripieno.orchestrator.quorum.round_time_monte_carlo import estimate_round_times
-from ripieno.orchestrator.strategies.training import SyncTraining, SyncTrainingSettings
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.engine.core.event_and_action_types import Decision, Evidence, Late, Ref, Work
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.train.backup_workers.round_time_estimates import RoundTimes
+from ripieno.orchestrator.train.backup_workers.round_time_monte_carlo import estimate_round_times
+from ripieno.orchestrator.train.strategy import SyncTraining, SyncTrainingSettings
 from tests.support.invariant_checking_core import CheckedCore
 from tests.support.soak_marks import soak_only
 

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from ripieno.orchestrator.quorum.round_time_monte_carlo import count_since_change
+from ripieno.orchestrator.train.backup_workers.round_time_monte_carlo import count_since_change
 
 any_durations = st.lists(
     st.lists(st.one_of(st.just(0.0), st.floats(1e-6, 1e6)), max_size=40).map(np.array), min_size=1, max_size=6

@@ -7,7 +7,7 @@ from functools import reduce
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.quorum.dynamic_backup_workers import LossHistory
+from ripieno.orchestrator.train.backup_workers.dynamic_backup_workers import LossHistory
 
 
 def after(losses: list[float], noise_floor: float, start: LossHistory | None = None) -> LossHistory:

@@ -9,10 +9,10 @@ from itertools import islice
 import numpy as np
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import Evidence, RoundTrip
-from ripieno.orchestrator.quorum import Static
-from ripieno.orchestrator.quorum.round_time_estimates import RoundTimes
-from ripieno.orchestrator.quorum.round_time_monte_carlo import (
+from ripieno.orchestrator.engine.core.event_and_action_types import Evidence, RoundTrip
+from ripieno.orchestrator.train.backup_workers import Static
+from ripieno.orchestrator.train.backup_workers.round_time_estimates import RoundTimes
+from ripieno.orchestrator.train.backup_workers.round_time_monte_carlo import (
     estimate_round_times,
     simulate_push_and_interrupt,
     simulate_push_and_wait,

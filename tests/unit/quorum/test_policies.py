@@ -7,11 +7,21 @@ from typing import Any, cast
 
 import pytest
 
-from ripieno.orchestrator import quorum
-from ripieno.orchestrator.core.event_and_action_types import Arrivals, Decision, Evidence, RoundTrip
-from ripieno.orchestrator.quorum import QUORUMS, AdaSync, Dbw, Dynamic, First, Full, Rate, Static, make_quorum
-from ripieno.orchestrator.quorum.fixed_batch_deadline import FixedBatchDeadline
-from ripieno.orchestrator.quorum.worker_speed_and_batch_cost import find_causes
+from ripieno.orchestrator.engine.core.event_and_action_types import Arrivals, Decision, Evidence, RoundTrip
+from ripieno.orchestrator.train import backup_workers as quorum
+from ripieno.orchestrator.train.backup_workers import (
+    QUORUMS,
+    AdaSync,
+    Dbw,
+    Dynamic,
+    First,
+    Full,
+    Rate,
+    Static,
+    make_quorum,
+)
+from ripieno.orchestrator.train.backup_workers.fixed_batch_deadline import FixedBatchDeadline
+from ripieno.orchestrator.train.backup_workers.worker_speed_and_batch_cost import find_causes
 
 STEP = {"loss": 1.0, "sum_norm2": 20.0, "norm2": 1.0, "k": 4, "learning_rate": 0.1, "momentum": 0.0}
 

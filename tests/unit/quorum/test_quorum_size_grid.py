@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.quorum.round_time_estimates import choose_k_grid
+from ripieno.orchestrator.train.backup_workers.round_time_estimates import choose_k_grid
 
 
 @given(

@@ -8,10 +8,23 @@ from typing import Any
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import PREPARE, Arrivals, ClosedRound, Decision, Json, RoundTrip
-from ripieno.orchestrator.quorum import make_quorum
+from ripieno.orchestrator.engine.core.event_and_action_types import (
+    PREPARE,
+    Arrivals,
+    ClosedRound,
+    Decision,
+    Json,
+    RoundTrip,
+)
+from ripieno.orchestrator.engine.worker_pools.latency_models import (
+    Change,
+    Constant,
+    Latency,
+    LogNormal,
+    ShiftedExponential,
+)
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.worker_pools.latency_models import Change, Constant, Latency, LogNormal, ShiftedExponential
+from ripieno.orchestrator.train.backup_workers import make_quorum
 from tests.support.recorded_events import make_spec, simulate_run
 from tests.unit.quorum.test_policies import STEP, evidence
 

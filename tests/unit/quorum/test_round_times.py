@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.quorum.round_time_estimates import RoundTimes
+from ripieno.orchestrator.train.backup_workers.round_time_estimates import RoundTimes
 
 any_times = st.lists(st.floats(0, 1e300), min_size=1, max_size=20).map(
     lambda seconds: RoundTimes.from_estimates(range(1, len(seconds) + 1), seconds)

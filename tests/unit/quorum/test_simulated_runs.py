@@ -8,8 +8,8 @@ from statistics import fmean, median
 
 import pytest
 
-from ripieno.orchestrator.core.engine_interfaces import Quorum
-from ripieno.orchestrator.quorum import AdaSync, Dbw, Dynamic, Full, Rate, Static
+from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
+from ripieno.orchestrator.train.backup_workers import AdaSync, Dbw, Dynamic, Full, Rate, Static
 from tests.support.soak_marks import soak_only
 from tests.unit.quorum.digits_regression import digits
 from tests.unit.quorum.sgd_simulation import (

@@ -6,7 +6,7 @@ from math import inf, nan
 
 import pytest
 
-from ripieno.orchestrator.quorum.loss_and_gradient_norms import Step, read_step
+from ripieno.orchestrator.train.backup_workers.loss_and_gradient_norms import Step, read_step
 
 SIGNALS = {"loss": 2.0, "sum_norm2": 9.0, "norm2": 1.5, "k": 4.0, "learning_rate": 0.1, "momentum": 0.9}
 

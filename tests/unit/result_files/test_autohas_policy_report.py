@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.verbs.search.results.autohas_policy_report import compute_rank_agreement
+from ripieno.orchestrator.search.autohas.autohas_policy_report import compute_rank_agreement
 
 
 @given(st.permutations(range(7)))

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.result_files.model_lineage import build_lineage, build_start_lineage
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.strategies.training import SyncTraining, SyncTrainingSettings
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.tracking.run_id_file import save_identity
-from ripieno.orchestrator.verbs.registry import FinishedRun
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.runs.verb_registry import FinishedRun
+from ripieno.orchestrator.runtime.result_files.model_lineage import build_lineage, build_start_lineage
+from ripieno.orchestrator.runtime.result_files.run_id_file import save_identity
+from ripieno.orchestrator.train.strategy import SyncTraining, SyncTrainingSettings
 from tests.support.digits_runs import digits_spec
 
 

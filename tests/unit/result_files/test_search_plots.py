@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.html_report.run_charts_and_metrics import load_tables
-from ripieno.orchestrator.models.trial_table_rows import TrialRow, build_trial_table
-from ripieno.orchestrator.result_files.chart_types import Series, build_axis
-from ripieno.orchestrator.verbs.search.results.charts import TrialCharts
-from ripieno.orchestrator.verbs.search.results.tables import SearchObjectives, write_trial_files
+from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import load_tables
+from ripieno.orchestrator.runtime.models.trial_table_rows import TrialRow, build_trial_table
+from ripieno.orchestrator.runtime.result_files.chart_types import Series, build_axis
+from ripieno.orchestrator.search.results.charts import TrialCharts
+from ripieno.orchestrator.search.results.tables import SearchObjectives, write_trial_files
 
 
 def row(trial: int, rank: int | None, value: float | None) -> TrialRow:

@@ -14,8 +14,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.journal.snapshots import from_json, to_json
-from ripieno.orchestrator.searching.autohas_policy import (
+from ripieno.orchestrator.engine.journal.snapshots import from_json, to_json
+from ripieno.orchestrator.engine.spaces.space_discretization import Category
+from ripieno.orchestrator.search.autohas.strategy.autohas_policy_metrics import compute_policy_metrics, find_most_likely
+from ripieno.orchestrator.search.methods.autohas_policy import (
     INACTIVE,
     Adam,
     Baseline,
@@ -27,8 +29,6 @@ from ripieno.orchestrator.searching.autohas_policy import (
     is_decision_active,
     leave_one_out,
 )
-from ripieno.orchestrator.searching.autohas_policy_metrics import compute_policy_metrics, find_most_likely
-from ripieno.orchestrator.searching.space_discretization import Category
 from tests.support.soak_marks import soak_only
 
 FLAT = (Category("a", (1, 2, 3)), Category("b", ("x", "y")))

@@ -4,8 +4,8 @@ import subprocess
 
 import pytest
 
-from ripieno.orchestrator.external_programs.arguments import build_arguments
-from ripieno.orchestrator.searching.space_parsing import read_space
+from ripieno.orchestrator.engine.spaces.space_parsing import read_space
+from ripieno.orchestrator.scripts.launch.arguments import build_arguments
 
 TEXTS = (
     "0.1",

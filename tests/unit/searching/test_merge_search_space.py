@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from random import Random
 
-from ripieno.orchestrator.searching.merge_search_space import build_option_space, is_range, resolve_options
+from ripieno.orchestrator.engine.spaces.merge_search_space import build_option_space, is_range, resolve_options
 
 
 def test_a_search_fills_in_each_range_in_place() -> None:

@@ -9,12 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.searching.trial_score import GAINS, LOSSES, NEUTRAL, infer_direction
+from ripieno.orchestrator.engine.spaces.trial_score import GAINS, LOSSES, NEUTRAL, infer_direction
+from ripieno.orchestrator.merge.strategy.best_merge_selection import MergeStrategy
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.strategies.training import SyncTraining
-from ripieno.orchestrator.verbs.merge.strategy.best_merge_selection import MergeStrategy
-from ripieno.orchestrator.verbs.registry import get_verb
+from ripieno.orchestrator.train.strategy import SyncTraining
 from tests.support.digits_task import Digits
 
 

@@ -5,8 +5,8 @@ import tracemalloc
 
 import pytest
 
-from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes
-from ripieno.orchestrator.search_objectives.objective_state import ObjectiveState
+from ripieno.orchestrator.search.trials.objective_pickling import dump_bytes
+from ripieno.orchestrator.search.trials.objective_state import ObjectiveState
 
 IMPORTS = "import argparse, collections, functools, logging, random\nimport numpy as np\n"
 CONFIG = {"x": 0.25}

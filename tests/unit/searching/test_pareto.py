@@ -7,7 +7,7 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.searching.trial_score import compute_pareto_front
+from ripieno.orchestrator.engine.spaces.trial_score import compute_pareto_front
 
 SCORES = st.lists(st.tuples(*[st.integers(0, 4).map(float)] * 3), max_size=25)
 

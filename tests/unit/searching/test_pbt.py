@@ -12,12 +12,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.searching.search_space import Choice, Config, Float, Int, Space
-from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Segment
-from ripieno.orchestrator.searching.searchers import Pbt
-from ripieno.orchestrator.searching.searchers.population_based_training import perturb_config
-from ripieno.orchestrator.searching.space_parsing import read_space
-from ripieno.orchestrator.searching.trial_score import WORST
+from ripieno.orchestrator.engine.spaces.search_space import Choice, Config, Float, Int, Space
+from ripieno.orchestrator.engine.spaces.space_parsing import read_space
+from ripieno.orchestrator.engine.spaces.trial_score import WORST
+from ripieno.orchestrator.search.methods.searcher_interface import Checkpoint, Scope, Segment
+from ripieno.orchestrator.search.methods.searchers import Pbt
+from ripieno.orchestrator.search.methods.searchers.population_based_training import perturb_config
 from ripieno.testing.search_spaces import TRAINING, spaces
 from ripieno.testing.simulated_search import SimulatedSearch, copy_searcher, score_bowl
 

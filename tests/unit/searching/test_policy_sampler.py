@@ -9,12 +9,12 @@ from statistics import median
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.searching.autohas_policy import INACTIVE
-from ripieno.orchestrator.searching.samplers import BINS, discretize_config, sample_from_policy
-from ripieno.orchestrator.searching.search_space import Space
-from ripieno.orchestrator.searching.searcher_interface import TrialRecord
-from ripieno.orchestrator.searching.space_discretization import discretize, find_active_decisions
-from ripieno.orchestrator.searching.trial_score import WORST
+from ripieno.orchestrator.engine.spaces.search_space import Space
+from ripieno.orchestrator.engine.spaces.space_discretization import discretize, find_active_decisions
+from ripieno.orchestrator.engine.spaces.trial_score import WORST
+from ripieno.orchestrator.search.methods.autohas_policy import INACTIVE
+from ripieno.orchestrator.search.methods.samplers import BINS, discretize_config, sample_from_policy
+from ripieno.orchestrator.search.methods.searcher_interface import TrialRecord
 from ripieno.testing.search_spaces import TRAINING, spaces
 
 tenths = st.integers(-30, 30).map(lambda tenth: tenth / 10)  # so far apart that their exponentials differ

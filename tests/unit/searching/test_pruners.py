@@ -6,11 +6,11 @@ from random import Random
 import optuna
 import pytest
 
-from ripieno.orchestrator.searching.pruners import HalvingPruner, MedianPruner
-from ripieno.orchestrator.searching.search_space import Float, Parameter, Space
-from ripieno.orchestrator.searching.searcher_interface import Scope
-from ripieno.orchestrator.searching.searchers import Median
-from ripieno.orchestrator.searching.trial_resources import TrialResources
+from ripieno.orchestrator.engine.spaces.search_space import Float, Parameter, Space
+from ripieno.orchestrator.search.methods.pruners import HalvingPruner, MedianPruner
+from ripieno.orchestrator.search.methods.searcher_interface import Scope
+from ripieno.orchestrator.search.methods.searchers import Median
+from ripieno.orchestrator.search.methods.trial_resources import TrialResources
 
 RANDOM = Random(0)
 CURVES = [[RANDOM.random() + step / 50 for step in range(30)] for _ in range(100)]

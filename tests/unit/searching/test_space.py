@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.searching.search_space import Choice, Float, Int, Parameter, Space
-from ripieno.orchestrator.searching.space_discretization import (
+from ripieno.orchestrator.engine.spaces.search_space import Choice, Float, Int, Parameter, Space
+from ripieno.orchestrator.engine.spaces.space_discretization import (
     build_config,
     cover_options,
     discretize,
     find_active_decisions,
 )
-from ripieno.orchestrator.searching.space_parsing import read_space, to_declaration
+from ripieno.orchestrator.engine.spaces.space_parsing import read_space, to_declaration
 from ripieno.testing.search_spaces import NO_FAULTS, TRAINING, ranges, spaces
 
 seeds = st.integers(0, 2**32)

@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Segment
-from ripieno.orchestrator.searching.searchers import Asha, SuccessiveHalving
-from ripieno.orchestrator.searching.successive_halving_brackets import compute_rung_budgets, count_survivors
-from ripieno.orchestrator.searching.trial_score import WORST, rank_trials, to_score
+from ripieno.orchestrator.engine.spaces.trial_score import WORST, rank_trials, to_score
+from ripieno.orchestrator.search.methods.searcher_interface import Checkpoint, Scope, Segment
+from ripieno.orchestrator.search.methods.searchers import Asha, SuccessiveHalving
+from ripieno.orchestrator.search.methods.successive_halving_brackets import compute_rung_budgets, count_survivors
 from ripieno.testing.search_spaces import TRAINING
 from ripieno.testing.simulated_search import SimulatedSearch, score_bowl
 

@@ -11,15 +11,15 @@ from optuna.samplers import TPESampler
 from optuna.samplers._tpe import _truncnorm
 from scipy.special import log_ndtr, ndtr
 
-from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
-from ripieno.orchestrator.searching.hyperparameter_importance import compute_importances
-from ripieno.orchestrator.searching.optuna_adapter import build_study, speed_up_space_inference, use_scipy_cdfs
-from ripieno.orchestrator.searching.samplers import BEST, ModelBasedSampler, make_tpe_sampler, truncate_history
-from ripieno.orchestrator.searching.search_space import Config
-from ripieno.orchestrator.searching.searcher_interface import Scope, TrialRecord
-from ripieno.orchestrator.searching.searchers import Asha, RandomSearch, Tpe
-from ripieno.orchestrator.searching.space_parsing import read_space
-from ripieno.orchestrator.searching.trial_score import WORST
+from ripieno.orchestrator.engine.spaces.search_space import Config
+from ripieno.orchestrator.engine.spaces.space_parsing import read_space
+from ripieno.orchestrator.engine.spaces.trial_score import WORST
+from ripieno.orchestrator.search.methods.full_budget_searcher import FullBudgetSearcher
+from ripieno.orchestrator.search.methods.hyperparameter_importance import compute_importances
+from ripieno.orchestrator.search.methods.optuna_adapter import build_study, speed_up_space_inference, use_scipy_cdfs
+from ripieno.orchestrator.search.methods.samplers import BEST, ModelBasedSampler, make_tpe_sampler, truncate_history
+from ripieno.orchestrator.search.methods.searcher_interface import Scope, TrialRecord
+from ripieno.orchestrator.search.methods.searchers import Asha, RandomSearch, Tpe
 from ripieno.testing.search_spaces import TRAINING
 from ripieno.testing.simulated_search import SimulatedSearch, copy_searcher, dump_state, score_bowl
 

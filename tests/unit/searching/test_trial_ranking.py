@@ -4,8 +4,8 @@ from itertools import permutations
 
 import pytest
 
-from ripieno.orchestrator.verbs.search.strategy.trial_ranking import rank_trials
-from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial
+from ripieno.orchestrator.search.strategy.trial_ranking import rank_trials
+from ripieno.orchestrator.search.strategy.trial_records import Status, Trial
 
 
 @pytest.mark.parametrize("sign", [1, -1])

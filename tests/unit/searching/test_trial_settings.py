@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.searching.trial_settings import TrialSettings, is_parameter_name
+from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings, is_parameter_name
 from ripieno.testing.search_spaces import TRAINING as SPACE
 
 SHARED = TrialSettings(

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ripieno.orchestrator.controller.scheduling import POLICIES, Fifo, Goodput, Las
 from ripieno.orchestrator.controller.simulator.job_trace_csv import read_trace
 from ripieno.orchestrator.controller.simulator.trace_simulation import START_S, Arrival, JobOutcome, simulate_trace
-from ripieno.orchestrator.scheduling import POLICIES, Fifo, Goodput, Las
 from tests.unit.cli.test_commands import ripieno
 
 FIRST, WIDE, SMALL = (

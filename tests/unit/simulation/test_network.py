@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from ripieno import simulate
-from ripieno.orchestrator.simulation import Assumptions, CannotSimulate
-from ripieno.orchestrator.simulation.communication_time_model import (
+from ripieno.orchestrator.runs.simulation import Assumptions, CannotSimulate
+from ripieno.orchestrator.runs.simulation.communication_time_model import (
     PAYLOAD_SHARE,
     Network,
     estimate_control,

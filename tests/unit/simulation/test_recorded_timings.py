@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from ripieno import simulate
-from ripieno.orchestrator.core.event_and_action_types import EventBatch
-from ripieno.orchestrator.replay.stored_run_reader import read_run
-from ripieno.orchestrator.running.run_lifecycle import start
-from ripieno.orchestrator.simulation import CannotSimulate, SimulationResult
+from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+from ripieno.orchestrator.runs.simulation import CannotSimulate, SimulationResult
 from ripieno.orchestrator.spec import Spec
 from tests.support.digits_runs import digits_spec, make_virtual_opener
 

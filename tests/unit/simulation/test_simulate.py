@@ -7,19 +7,19 @@ from typing import Any
 import pytest
 
 from ripieno import simulate
-from ripieno.orchestrator.simulation import Assumptions, CannotSimulate, SimulationResult, simulate_quorums
-from ripieno.orchestrator.simulation.noisy_quadratic_model import fit_curve
-from ripieno.orchestrator.simulation.recorded_step_metrics import StepRecorder
-from ripieno.orchestrator.simulation.recorded_timings import RecordedRun, record_entry
-from ripieno.orchestrator.simulation.simulated_gradient_computation import QuadraticLearner
-from ripieno.orchestrator.simulation.simulated_training_run import run_virtually
-from ripieno.orchestrator.simulation.step_time_measurement import replace_train_options, run_probe
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, Pareto
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.runs.simulation import Assumptions, CannotSimulate, SimulationResult, simulate_quorums
+from ripieno.orchestrator.runs.simulation.noisy_quadratic_model import fit_curve
+from ripieno.orchestrator.runs.simulation.recorded_step_metrics import StepRecorder
+from ripieno.orchestrator.runs.simulation.recorded_timings import RecordedRun, record_entry
+from ripieno.orchestrator.runs.simulation.simulated_gradient_computation import QuadraticLearner
+from ripieno.orchestrator.runs.simulation.simulated_training_run import run_virtually
+from ripieno.orchestrator.runs.simulation.step_time_measurement import replace_train_options, run_probe
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.runtime.summary.worker_timings import Timings
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.spec import Quorum, Spec
-from ripieno.orchestrator.summary.worker_timings import Timings
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, Pareto
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from tests.support.digits_runs import digits_spec
 
 pytestmark = pytest.mark.slow

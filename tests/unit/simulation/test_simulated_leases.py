@@ -10,22 +10,22 @@ from typing import Any
 import pytest
 
 from ripieno import simulate
-from ripieno.orchestrator.core.event_and_action_types import Decision, Evidence
-from ripieno.orchestrator.quorum import make_quorum
-from ripieno.orchestrator.running.run_lifecycle import start
-from ripieno.orchestrator.simulation import Assumptions, quorum_comparison
-from ripieno.orchestrator.simulation.latency_and_failure_scenario import build_scenario
-from ripieno.orchestrator.simulation.leasing_pool import LeasingPool
-from ripieno.orchestrator.simulation.recorded_step_metrics import StepRecorder
-from ripieno.orchestrator.simulation.recorded_timings import RecordedRun, record_entry
-from ripieno.orchestrator.simulation.simulated_training_run import VirtualRun, run_virtually
+from ripieno.orchestrator.engine.core.event_and_action_types import Decision, Evidence
+from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.simulation import Assumptions, quorum_comparison
+from ripieno.orchestrator.runs.simulation.latency_and_failure_scenario import build_scenario
+from ripieno.orchestrator.runs.simulation.leasing_pool import LeasingPool
+from ripieno.orchestrator.runs.simulation.recorded_step_metrics import StepRecorder
+from ripieno.orchestrator.runs.simulation.recorded_timings import RecordedRun, record_entry
+from ripieno.orchestrator.runs.simulation.simulated_training_run import VirtualRun, run_virtually
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.runtime.summary.worker_timings import Timings
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.specs_for_simulation import replace_train_options
-from ripieno.orchestrator.strategies.training.lease_steps import LeaseSteps
-from ripieno.orchestrator.summary.worker_timings import Timings
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.train.backup_workers import make_quorum
+from ripieno.orchestrator.train.strategy.lease_steps import LeaseSteps
 from ripieno.trainers.operations.all_reduce_replica import Replica
 from tests.support.digits_runs import digits_spec, make_virtual_opener
 

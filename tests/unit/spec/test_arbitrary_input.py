@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.preflight.exception_conversion import run_guarded
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.preflight.exception_conversion import run_guarded
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.spec.json_schema_lookup import walk_keys
 from ripieno.orchestrator.spec.validation_errors import Violation

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from ripieno.orchestrator.runs.verb_registry import get_verb
+from ripieno.orchestrator.search.autohas.strategy.autohas import Autohas
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.verbs.registry import get_verb
-from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas
 from ripieno.trainers import Context
 from tests.support.digits_task import Digits
 from tests.support.message_assertions import Mentions

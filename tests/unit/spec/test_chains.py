@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from torch import Tensor, nn
 
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.preflight.option_conflicts import validate_spec
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.spec.multi_stage_specs import preview_stage, resolve_stage
 from tests.support.invalid_tasks import Good

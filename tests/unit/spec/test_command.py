@@ -7,10 +7,10 @@ from typer.testing import CliRunner
 from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.cli import external_program_arguments as options
 from ripieno.orchestrator.cli.shared_options import Overrides, SpecOrTask
-from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.resource_request import compute_run_resources
-from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.runs.client.errors import Refused
+from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.spec import SpecInvalid
 from tests.support.message_assertions import Mentions
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.preflight.validate_spec import check_statically
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 
 CONFIG = ("train", "trainer", "deepspeed", "config")

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 
-from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers import rng_seeding
 from tests.support.invalid_tasks import Large

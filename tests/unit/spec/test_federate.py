@@ -12,19 +12,19 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.preflight.dry_run import dry_run_stages
-from ripieno.orchestrator.running.checkpoint_writing import ModelWriter
-from ripieno.orchestrator.running.recovery_and_export_executor import DirectExecutor
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.federate.preflight_checks import check_federate
+from ripieno.orchestrator.federate.spec_validation import validate_federate
+from ripieno.orchestrator.federate.strategy.global_model_versions import GlobalModel
+from ripieno.orchestrator.runs.lifecycle.checkpoint_writing import ModelWriter
+from ripieno.orchestrator.runs.lifecycle.recovery_and_export_executor import DirectExecutor
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.preflight.dry_run import dry_run_stages
+from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.orchestrator.spec.federate_section import Federate
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Problem
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.federate.preflight_checks import check_federate
-from ripieno.orchestrator.verbs.federate.spec_validation import validate_federate
-from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import GlobalModel
-from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.trainers import Context, Split, run_kind
 from tests.support.digits_task import Digits
 from tests.support.message_assertions import Mentions

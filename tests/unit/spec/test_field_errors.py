@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.preflight.option_conflicts import validate_spec
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.json_schema_lookup import list_child_keys

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.runs.preflight import check
 from tests.support.soak_marks import soak_only
 
 GALLERY = Path(__file__).parents[3] / "examples" / "gallery"

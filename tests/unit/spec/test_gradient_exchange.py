@@ -6,7 +6,7 @@ import pytest
 
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.gradient_exchange_selection import choose_exchange
-from ripieno.orchestrator.verbs.train.spec_validation import validate_train
+from ripieno.orchestrator.train.spec_validation import validate_train
 
 
 def make_spec(gpu=0, **train):

@@ -9,10 +9,10 @@ import pytest
 import torch
 from safetensors.torch import save_model
 
-from ripieno.orchestrator.models.merge_input_validation import resolve_merge_sources
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.preflight.check_environment import check_environment
-from ripieno.orchestrator.preflight.option_conflicts import validate_spec
+from ripieno.orchestrator.merge.merge_input_validation import resolve_merge_sources
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.preflight.check_environment import check_environment
+from ripieno.orchestrator.runs.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.merge_section import SourceFile, count_source_models

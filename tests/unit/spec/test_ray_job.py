@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.preflight.check_environment import check_job_state, move_job_state
+from ripieno.orchestrator.runs.preflight.check_environment import check_job_state, move_job_state
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from tests.support.message_assertions import Mentions
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ripieno.orchestrator.preflight.resume_overrides import override_resources
+from ripieno.orchestrator.runs.preflight.resume_overrides import override_resources
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from tests.support.message_assertions import Mentions
 

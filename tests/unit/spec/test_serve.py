@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from ripieno.cluster.certificates import init_certificates
-from ripieno.orchestrator.preflight.check_environment import check_serve
-from ripieno.orchestrator.preflight.option_conflicts import validate_spec
+from ripieno.orchestrator.runs.preflight.check_environment import check_serve
+from ripieno.orchestrator.runs.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides
 from tests.support.message_assertions import Mentions

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.spec import SpecInvalid
 from tests.support.message_assertions import Mentions
 

@@ -5,7 +5,7 @@ import math
 import pytest
 import yaml
 
-from ripieno.orchestrator.preflight.validate_spec import check_statically
+from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
 from ripieno.orchestrator.spec import SpecInvalid
 
 SWEEP = {"program": "train.py", "method": "bayes", "metric": {"name": "score"}, "parameters": {"x": {"values": [1, 2]}}}

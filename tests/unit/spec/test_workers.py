@@ -12,17 +12,17 @@ from hypothesis import strategies as st
 
 from ripieno.cluster.launchers import ResourceRequest
 from ripieno.orchestrator.controller.resource_request import RunResources, compute_run_resources
-from ripieno.orchestrator.core.event_and_action_types import EventBatch, Joined
-from ripieno.orchestrator.preflight.option_conflicts import validate_spec
+from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Joined
+from ripieno.orchestrator.runs.preflight.option_conflicts import validate_spec
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.runs.verb_registry import get_verb
+from ripieno.orchestrator.runtime.workers.resource_reservations import list_initial_resources
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.multi_stage_specs import extract_stage
 from ripieno.orchestrator.spec.shared_sections import Resources
 from ripieno.orchestrator.spec.top_level_schema import MULTI_PROCESS_VERBS, VERBS
 from ripieno.orchestrator.spec.yaml_loading import Source
-from ripieno.orchestrator.verbs.registry import get_verb
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.workers.resource_reservations import list_initial_resources
 from tests.support.message_assertions import Mentions
 
 REQUIRED: Mapping[str, Mapping[str, object]] = {

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from torch import nn, optim
 
-from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.orchestrator.spec.validation_errors import format_keys
 from tests.support.invalid_tasks import Good

@@ -5,9 +5,9 @@ from random import Random
 import pytest
 from pyarrow import fs
 
-from ripieno.orchestrator.storage.file_store import Storage
-from ripieno.orchestrator.storage.folder_mirror import FolderMirror
-from ripieno.orchestrator.storage.split_objects import MAX_OBJECT_BYTES, write_parts
+from ripieno.orchestrator.engine.storage.file_store import Storage
+from ripieno.orchestrator.engine.storage.folder_mirror import FolderMirror
+from ripieno.orchestrator.engine.storage.split_objects import MAX_OBJECT_BYTES, write_parts
 from tests.support.s3_server import s3_server
 
 LIMIT = 1000
@@ -22,7 +22,7 @@ def s3():
 @pytest.fixture(params=["mock", pytest.param("s3", marks=pytest.mark.soak)])
 def storage(request, monkeypatch, tmp_path):
     monkeypatch.setitem(MAX_OBJECT_BYTES, request.param, LIMIT)
-    monkeypatch.setattr("ripieno.orchestrator.storage.file_store.PIECE_BYTES", 300)
+    monkeypatch.setattr("ripieno.orchestrator.engine.storage.file_store.PIECE_BYTES", 300)
     if request.param == "s3":
         server = request.getfixturevalue("s3")
         for name, value in server.environment.items():

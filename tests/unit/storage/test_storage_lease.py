@@ -5,10 +5,10 @@ from threading import Barrier, Event
 
 import pytest
 
+from ripieno.orchestrator.engine.storage import storage_lease
+from ripieno.orchestrator.engine.storage.file_store import Storage
+from ripieno.orchestrator.engine.storage.storage_lease import StorageLease, read_fence
 from ripieno.orchestrator.errors import RunHeldInStorage
-from ripieno.orchestrator.storage import storage_lease
-from ripieno.orchestrator.storage.file_store import Storage
-from ripieno.orchestrator.storage.storage_lease import StorageLease, read_fence
 
 
 @pytest.fixture(autouse=True)

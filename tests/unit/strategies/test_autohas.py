@@ -9,22 +9,22 @@ from typing import Any
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import Cause, Failure, Row, Work, WorkResult
+from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure, Row, Work, WorkResult
+from ripieno.orchestrator.engine.spaces.architecture_parameters import list_covering_architectures, searches_training
+from ripieno.orchestrator.engine.spaces.search_space import Choice, Float, Option, Parameter, Space
+from ripieno.orchestrator.engine.spaces.space_discretization import Category, discretize
+from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.quorum import make_quorum
-from ripieno.orchestrator.searching.architecture_parameters import list_covering_architectures, searches_training
-from ripieno.orchestrator.searching.autohas_policy import PolicySettings
-from ripieno.orchestrator.searching.autohas_policy_metrics import find_most_likely
-from ripieno.orchestrator.searching.conservative_lr_candidate import add_conservative_candidate
-from ripieno.orchestrator.searching.model_cost_limits import ModelCosts
-from ripieno.orchestrator.searching.search_space import Choice, Float, Option, Parameter, Space
-from ripieno.orchestrator.searching.space_discretization import Category, discretize
-from ripieno.orchestrator.searching.trial_settings import TrialSettings
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas, Weights
-from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.search.autohas.strategy.autohas import Autohas, Weights
+from ripieno.orchestrator.search.autohas.strategy.autohas_policy_metrics import find_most_likely
+from ripieno.orchestrator.search.autohas.strategy.conservative_lr_candidate import add_conservative_candidate
+from ripieno.orchestrator.search.autohas.strategy.model_cost_limits import ModelCosts
+from ripieno.orchestrator.search.methods.autohas_policy import PolicySettings
+from ripieno.orchestrator.train.backup_workers import make_quorum
 from tests.support.invariant_checking_core import CheckedCore
 from tests.support.toy_problems.autohas import KINDS, strategy
 from tests.support.toy_problems.toy_problem import Answer, execute

@@ -6,15 +6,15 @@ from collections.abc import Callable, Mapping
 
 import pytest
 
-from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.event_and_action_types import Cause, Failure, Ref, Work
+from ripieno.orchestrator.engine.core import Core
+from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure, Ref, Work
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.quorum import make_quorum
-from ripieno.orchestrator.strategies.training import SyncTraining, SyncTrainingSettings
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.train.backup_workers import make_quorum
+from ripieno.orchestrator.train.strategy import SyncTraining, SyncTrainingSettings
 from tests.support.toy_problems.train import make_toy_executor
 
 MAX_EVENT_BATCHES = 2000

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from ripieno.orchestrator.verbs.federate.strategy.client_bundling import (
+from ripieno.orchestrator.federate.strategy.client_bundling import (
     MAX_BUNDLE_CLIENTS,
     MAX_BUNDLE_S,
     OVERHEAD_S,

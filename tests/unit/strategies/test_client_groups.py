@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import split_into_groups
+from ripieno.orchestrator.federate.strategy.synchronous_rounds import split_into_groups
 
 
 @given(st.lists(st.text(max_size=3), max_size=50), st.integers(1, 60))

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import compute_client_quantiles
+from ripieno.orchestrator.federate.strategy.settings_and_metrics import compute_client_quantiles
 
 losses = st.lists(st.floats(0, 1e6), min_size=10, max_size=60)
 

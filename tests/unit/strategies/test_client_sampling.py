@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.verbs.federate.strategy.client_sampling import (
+from ripieno.orchestrator.federate.strategy.client_sampling import (
     ClientPopulation,
     ClientSampling,
     sample_clients,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     COMMAND,
     FIND_PORT,
     TERMINATE,
@@ -14,9 +14,9 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Result,
 )
 from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.scripts.command.gang_launch_and_restart import MAX_LOSSES
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.verbs.command.gang_launch_and_restart import MAX_LOSSES
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 
 class Gang:

@@ -3,13 +3,13 @@
 import pytest
 import torch
 
-from ripieno.orchestrator.journal.snapshots import from_json, to_json
-from ripieno.orchestrator.quorum import Full
-from ripieno.orchestrator.strategies.worker_operation_request import START
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.compress.compressed_model_selection import Compression, CompressionSettings
-from ripieno.orchestrator.worker_pools.latency_models import Latency, ShiftedExponential
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.engine.journal.snapshots import from_json, to_json
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.latency_models import Latency, ShiftedExponential
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.merge.compress.compressed_model_selection import Compression, CompressionSettings
+from ripieno.orchestrator.runtime.strategy.worker_operation_request import START
+from ripieno.orchestrator.train.backup_workers import Full
 from tests.support.invariant_checking_core import CheckedCore
 from tests.support.toy_problems.toy_problem import execute
 from tests.support.toy_problems.train import evaluate, init

@@ -8,7 +8,7 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.strategies.batch_assignment import Blocks, Span
+from ripieno.orchestrator.runtime.strategy.batch_assignment import Blocks, Span
 
 
 @given(per_epoch=st.integers(1, 20), seed=st.integers(0, 2**32), workers=st.integers(1, 8), steps=st.integers(1, 9))

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     Cause,
     Counts,
     Failure,
@@ -21,8 +21,8 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkResult,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.strategies.model_evaluation import Evaluation
-from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
+from ripieno.orchestrator.runtime.strategy.model_evaluation import Evaluation
+from ripieno.orchestrator.runtime.strategy.worker_operation_request import WorkRequest
 
 WEIGHTS = Ref("0.weights")
 

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given, reject
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     Actions,
     Cause,
     DecisionRecord,
@@ -25,21 +25,21 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkerAvailability,
     WorkResult,
 )
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.quorum import Deadline, make_quorum
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.federate.strategy.fedbuff import BufferedFederation
-from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import GlobalModel
-from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
+from ripieno.orchestrator.federate.strategy.fedbuff import BufferedFederation
+from ripieno.orchestrator.federate.strategy.global_model_versions import GlobalModel
+from ripieno.orchestrator.federate.strategy.settings_and_metrics import (
     ClientUpdate,
     build_local_params,
     compute_gradient_signals,
     summarize_round,
 )
-from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation
-from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.federate.strategy.synchronous_rounds import Federation
+from ripieno.orchestrator.train.backup_workers import Deadline, make_quorum
 from tests.support.invariant_checking_core import CheckedCore
 from tests.support.toy_problems import federate
 from tests.support.toy_problems.toy_problem import execute

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.verbs.merge.strategy.greedy_soup import GreedySoup
+from ripieno.orchestrator.merge.strategy.greedy_soup import GreedySoup
 
 scores = st.lists(st.floats(0, 1), min_size=2, max_size=7).map(lambda values: dict(enumerate(values)))
 

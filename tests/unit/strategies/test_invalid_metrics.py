@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
+from ripieno.orchestrator.engine.journal.snapshots import from_json, to_json
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.latency_models import Latency, hash_to_uniform
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.journal.snapshots import from_json, to_json
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.worker_pools.latency_models import Latency, hash_to_uniform
-from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
 from tests.support.invariant_checking_core import CheckedCore
 from tests.support.toy_problems.registry import CASES
 from tests.support.toy_problems.toy_problem import Answer, Case, execute

@@ -2,8 +2,8 @@
 
 import pytest
 
-from ripieno.orchestrator.strategies.training.all_reduce_state import Answer, Exchange
-from ripieno.orchestrator.strategies.training.process_group_membership import Membership
+from ripieno.orchestrator.train.strategy.all_reduce_state import Answer, Exchange
+from ripieno.orchestrator.train.strategy.process_group_membership import Membership
 
 
 @pytest.mark.parametrize("slowdown", [1, 10])

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import ripieno.trainers.operations
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     Cause,
     Counts,
     Failure,
@@ -23,13 +23,13 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkerAvailability,
     WorkResult,
 )
+from ripieno.orchestrator.engine.journal.snapshots import from_json, to_json
+from ripieno.orchestrator.engine.spaces.merge_search_space import build_option_space
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.journal.snapshots import from_json, to_json
-from ripieno.orchestrator.searching.merge_search_space import build_option_space
-from ripieno.orchestrator.verbs.merge.strategy.best_merge_selection import MergeStrategy
-from ripieno.orchestrator.verbs.merge.strategy.candidate_model import DATA_DEPENDENT_METHODS
-from ripieno.orchestrator.verbs.merge.strategy.merge_hyperparameter_search import OptionSearch
-from ripieno.orchestrator.verbs.merge.strategy.merge_settings import MergeSettings, MethodChoice
+from ripieno.orchestrator.merge.strategy.best_merge_selection import MergeStrategy
+from ripieno.orchestrator.merge.strategy.candidate_model import DATA_DEPENDENT_METHODS
+from ripieno.orchestrator.merge.strategy.merge_hyperparameter_search import OptionSearch
+from ripieno.orchestrator.merge.strategy.merge_settings import MergeSettings, MethodChoice
 from ripieno.trainers.merging import RECIPES
 from tests.support.toy_problems.merge import KINDS, strategy
 from tests.support.toy_problems.toy_problem import Kinds

@@ -12,15 +12,15 @@ import torch
 from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from ripieno.orchestrator.core.event_and_action_types import RECEIVE, SEND, Cause, Failure, Ref, Work, WorkResult
+from ripieno.orchestrator.engine.core.event_and_action_types import RECEIVE, SEND, Cause, Failure, Ref, Work, WorkResult
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
-from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.trainers import Context, Split
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 from tests.support.digits_runs import digits_spec

@@ -8,7 +8,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.strategies.training.reduce_lr_on_plateau import OnPlateau, Plateau
+from ripieno.orchestrator.train.strategy.reduce_lr_on_plateau import OnPlateau, Plateau
 
 METRICS = st.one_of(st.floats(-10, 10), st.sampled_from([0.0, 1.0, float("nan")]))
 

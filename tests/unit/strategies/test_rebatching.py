@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from ripieno.pass_planning.pass_estimation import Padding, PassCost, TimedPass, infer_collation
-from ripieno.pass_planning.rebatching import PassModel, propose_plans
+from ripieno._shared.pass_planning.pass_estimation import Padding, PassCost, TimedPass, infer_collation
+from ripieno._shared.pass_planning.rebatching import PassModel, propose_plans
 
 
 @pytest.mark.parametrize("seed", range(8))

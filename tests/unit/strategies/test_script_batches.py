@@ -7,8 +7,8 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler
 
 from ripieno.errors import LoopError
-from ripieno.orchestrator.own_loop.loading.batch_loading import BatchLoader
-from ripieno.orchestrator.own_loop.replica.batch_dealing import Dealer
+from ripieno.orchestrator.scripts.loading.batch_dealing import Dealer
+from ripieno.orchestrator.scripts.loading.batch_loading import BatchLoader
 
 
 @pytest.mark.parametrize("is_full", [False, True])

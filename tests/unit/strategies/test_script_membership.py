@@ -2,7 +2,7 @@
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     COMMAND,
     FIND_PORT,
     JOIN,
@@ -17,12 +17,12 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Left,
     Result,
 )
-from ripieno.orchestrator.core.state_machine import Core
+from ripieno.orchestrator.engine.core.state_machine import Core
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.quorum import Full
+from ripieno.orchestrator.scripts.command.gang_launch_and_restart import GangRestarts
 from ripieno.orchestrator.spec.external_program_section import Command
-from ripieno.orchestrator.strategies.training.script_messages import GIVEN_UP, JOINS
-from ripieno.orchestrator.verbs.command.gang_launch_and_restart import GangRestarts
+from ripieno.orchestrator.train.backup_workers import Full
+from ripieno.orchestrator.train.strategy.script_messages import GIVEN_UP, JOINS
 
 TRAINING = {"connected": 1, "training": 1, "paused": 0, "any_rank_saves": 0}
 

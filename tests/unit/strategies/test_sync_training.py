@@ -12,11 +12,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.loss_scale import GROWTH_INTERVAL, LossScale
-from ripieno.orchestrator.core.event_and_action_types import Assignment, Cause, Late, Ref, Result, Row, Work
+from ripieno._shared.loss_scale import GROWTH_INTERVAL, LossScale
+from ripieno.orchestrator.engine.core.event_and_action_types import Assignment, Cause, Late, Ref, Result, Row, Work
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.quorum import make_quorum
-from ripieno.orchestrator.strategies.training import (
+from ripieno.orchestrator.runtime.strategy.learning_rate_scaling import (
+    compute_lr_exponent,
+    compute_lr_factor,
+    list_range_test_ks,
+)
+from ripieno.orchestrator.train.backup_workers import make_quorum
+from ripieno.orchestrator.train.strategy import (
     Checkpoints,
     EarlyStopping,
     Lawa,
@@ -24,18 +34,8 @@ from ripieno.orchestrator.strategies.training import (
     LocalSteps,
     SyncTraining,
 )
-from ripieno.orchestrator.strategies.training.early_stopping import BestVersion
-from ripieno.orchestrator.strategies.training.learning_rate_scaling import (
-    compute_lr_exponent,
-    compute_lr_factor,
-    list_range_test_ks,
-)
-from ripieno.orchestrator.strategies.training.reduce_lr_on_plateau import Plateau
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
-from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.train.strategy.early_stopping import BestVersion
+from ripieno.orchestrator.train.strategy.reduce_lr_on_plateau import Plateau
 from tests.support.invariant_checking_core import CheckedCore
 from tests.support.toy_problems.train import PLATEAU, make_toy_executor, strategy
 

@@ -8,10 +8,10 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.event_and_action_types import Ref
-from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Segment
-from ripieno.orchestrator.searching.trial_score import WORST
-from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, TrialCheckpoint, TrialTable
+from ripieno.orchestrator.engine.core.event_and_action_types import Ref
+from ripieno.orchestrator.engine.spaces.trial_score import WORST
+from ripieno.orchestrator.search.methods.searcher_interface import Checkpoint, Segment
+from ripieno.orchestrator.search.strategy.trial_records import Status, TrialCheckpoint, TrialTable
 
 
 def segment_over(table: TrialTable, trial: int, end: float, score: float) -> None:

@@ -10,24 +10,24 @@ from typing import Any
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import Cause, Failure, Ref, Result, Row, Work, WorkResult
+from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure, Ref, Result, Row, Work, WorkResult
+from ripieno.orchestrator.engine.spaces.search_space import Choice, Float, Option, Parameter, Space
+from ripieno.orchestrator.engine.spaces.trial_score import dominates
+from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
+from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.quorum import First
-from ripieno.orchestrator.searching.search_space import Choice, Float, Option, Parameter, Space
-from ripieno.orchestrator.searching.searcher_interface import Scope
-from ripieno.orchestrator.searching.searchers import SEARCHERS
-from ripieno.orchestrator.searching.trial_score import dominates
-from ripieno.orchestrator.searching.trial_settings import TrialSettings
-from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import (
+from ripieno.orchestrator.search.methods.searcher_interface import Scope
+from ripieno.orchestrator.search.methods.searchers import SEARCHERS
+from ripieno.orchestrator.search.strategy.checkpointed_trial_training import (
     SegmentQueue,
     TrainingSegment,
     TrialPlan,
 )
-from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
-from ripieno.orchestrator.verbs.search.strategy.trial_records import Status
-from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
+from ripieno.orchestrator.search.strategy.trial_records import Status
+from ripieno.orchestrator.train.backup_workers import First
 from tests.support.invariant_checking_core import CheckedCore
 
 SPACE = Space((Parameter("optimizer.lr", Float(0.0, 1.0)),))

@@ -9,15 +9,15 @@ from statistics import fmean
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import RETRY, Result, WorkerAvailability, WorkResult
-from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.verbs.federate.strategy.client_sampling import (
+from ripieno.orchestrator.engine.core.event_and_action_types import RETRY, Result, WorkerAvailability, WorkResult
+from ripieno.orchestrator.federate.strategy.client_sampling import (
     ClientPopulation,
     ClientSampling,
     sample_clients,
 )
-from ripieno.orchestrator.verbs.federate.strategy.client_weighting import ClientWeighting
-from ripieno.orchestrator.verbs.federate.verb_definition import FEDERATE
+from ripieno.orchestrator.federate.strategy.client_weighting import ClientWeighting
+from ripieno.orchestrator.federate.verb_definition import FEDERATE
+from ripieno.orchestrator.spec import Spec
 
 GIANT, GRADED = [910] + [10] * 9, [400, 200, 100, 100, 50, 50, 40, 30, 20, 10]
 TARGETS = [1.0, 0.5] + [0.0] * 8

@@ -11,24 +11,24 @@ from sklearn.metrics import roc_auc_score
 from torch import nn
 from torch.utils.data import Dataset, TensorDataset
 
-from ripieno.orchestrator.core.engine_interfaces import Strategy
-from ripieno.orchestrator.core.event_and_action_types import Ref, Row
-from ripieno.orchestrator.quorum import First, make_quorum
-from ripieno.orchestrator.searching.search_space import Float, Parameter, Space
-from ripieno.orchestrator.searching.searcher_interface import Scope
-from ripieno.orchestrator.searching.searchers import SEARCHERS
-from ripieno.orchestrator.searching.trial_settings import TrialSettings
-from ripieno.orchestrator.strategies.training import SyncTraining, SyncTrainingSettings
-from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings, Rounds
-from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation
-from ripieno.orchestrator.verbs.merge.strategy.best_merge_selection import MergeStrategy
-from ripieno.orchestrator.verbs.merge.strategy.merge_settings import MergeSettings, MethodChoice, Parents
-from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrialPlan
-from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
-from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
-from ripieno.orchestrator.workers.work_item_execution import make_executor
+from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
+from ripieno.orchestrator.engine.core.event_and_action_types import Ref, Row
+from ripieno.orchestrator.engine.spaces.search_space import Float, Parameter, Space
+from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
+from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import find_live_refs
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.federate.strategy.settings_and_metrics import FederationSettings, Rounds
+from ripieno.orchestrator.federate.strategy.synchronous_rounds import Federation
+from ripieno.orchestrator.merge.strategy.best_merge_selection import MergeStrategy
+from ripieno.orchestrator.merge.strategy.merge_settings import MergeSettings, MethodChoice, Parents
+from ripieno.orchestrator.runtime.workers.work_item_execution import make_executor
+from ripieno.orchestrator.search.methods.searcher_interface import Scope
+from ripieno.orchestrator.search.methods.searchers import SEARCHERS
+from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
+from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
+from ripieno.orchestrator.train.backup_workers import First, make_quorum
+from ripieno.orchestrator.train.strategy import SyncTraining, SyncTrainingSettings
 from ripieno.trainers import Context, Each, Split, Task
 from tests.support.invariant_checking_core import CheckedCore
 

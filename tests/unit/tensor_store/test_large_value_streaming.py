@@ -12,11 +12,11 @@ import torch
 from ripieno.cluster.mmap_cache import PIECE_BYTES, drop_pages
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections.chunked_tensor_transfer import ChunkAssembler, split
-from ripieno.orchestrator.core.event_and_action_types import Ref
-from ripieno.orchestrator.running.checkpoint_writing import iter_tensor_pieces
-from ripieno.orchestrator.storage.file_store import Storage
-from ripieno.orchestrator.tensor_store.persistent_store import PersistedValues
-from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.engine.core.event_and_action_types import Ref
+from ripieno.orchestrator.engine.storage.file_store import Storage
+from ripieno.orchestrator.engine.tensor_store.persistent_store import PersistedValues
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.runs.lifecycle.checkpoint_writing import iter_tensor_pieces
 from ripieno.trainers import fingerprint
 
 SIZE_BYTES = 100 << 20

@@ -2,10 +2,10 @@
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import Ref
+from ripieno.orchestrator.engine.core.event_and_action_types import Ref
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.tensor_store.persistent_store import MemoryFiles, PersistedValues
 from ripieno.orchestrator.errors import ValueMissing
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.tensor_store.persistent_store import MemoryFiles, PersistedValues
 
 REF = Ref("1.weights")
 
@@ -89,7 +89,7 @@ def test_retain_also_deletes_unknown_values() -> None:
 
 @pytest.mark.parametrize("size_bytes", [4, 5, 8, 45])
 def test_a_large_value_is_stored_in_shards(monkeypatch: pytest.MonkeyPatch, size_bytes: int) -> None:
-    monkeypatch.setattr("ripieno.orchestrator.tensor_store.persistent_store.SHARD_BYTES", 4)
+    monkeypatch.setattr("ripieno.orchestrator.engine.tensor_store.persistent_store.SHARD_BYTES", 4)
     files, data = MemoryFiles(), bytes(range(size_bytes))
     _, checksums = make_store(files, weights=data)
     assert max(map(len, files.values())) == 4
@@ -103,7 +103,7 @@ def test_a_large_value_is_stored_in_shards(monkeypatch: pytest.MonkeyPatch, size
 
 
 def test_a_value_with_a_missing_shard_counts_as_missing_and_is_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ripieno.orchestrator.tensor_store.persistent_store.SHARD_BYTES", 4)
+    monkeypatch.setattr("ripieno.orchestrator.engine.tensor_store.persistent_store.SHARD_BYTES", 4)
     files = MemoryFiles()
     _, checksums = make_store(files, rewritten=b"0123456789", abandoned=b"9876543210")
     for name in [name for name in files if name.endswith("00002-of-00003")]:

@@ -1,6 +1,6 @@
 """The end of a log is found across its files, and a trial gets only its own lines."""
 
-from ripieno.orchestrator.storage.stdout_log_files import read_last_lines
+from ripieno.orchestrator.engine.storage.stdout_log_files import read_last_lines
 from ripieno.orchestrator.tracking.failure_tags import read_trial_tail
 
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.tracking.final_results_payload import (
+from ripieno.orchestrator.runtime.result_files.final_results_payload import (
     FILE,
     ChildRun,
     FinalRecord,

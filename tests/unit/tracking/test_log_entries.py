@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.event_and_action_types import (
     Actions,
     Cause,
     Counts,
@@ -15,7 +15,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Work,
     WorkResult,
 )
-from ripieno.orchestrator.summary.run_statistics import Summary
+from ripieno.orchestrator.runs.statistics.run_statistics import Summary
 from ripieno.orchestrator.tracking.metrics_from_events import FIRST_ROUNDS, RECORD_EVERY_S, EntrySampler
 from tests.support.tracked_runs import History, closed_round, expected_points, training
 

@@ -5,7 +5,7 @@ import os
 import subprocess
 import sys
 
-from ripieno.orchestrator.tracking.final_results_payload import FinalRecord
+from ripieno.orchestrator.runtime.result_files.final_results_payload import FinalRecord
 from ripieno.orchestrator.tracking.mlflow_writer_connection import Goodbye, Inbox, Message, Report, encode_frame
 
 

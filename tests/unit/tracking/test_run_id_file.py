@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.storage.uris import redact_credentials
-from ripieno.orchestrator.tracking.run_id_file import FILE, load_identity, save_identity
+from ripieno.orchestrator.engine.storage.uris import redact_credentials
+from ripieno.orchestrator.runtime.result_files.run_id_file import FILE, load_identity, save_identity
 
 URI = "postgresql://me:secret@db/mlflow"
 

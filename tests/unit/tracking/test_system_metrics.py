@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 
-from ripieno.orchestrator.tracking.final_results_payload import FinalRecord
+from ripieno.orchestrator.runtime.result_files.final_results_payload import FinalRecord
 from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_writer_connection import Entries, Goodbye, Inbox, SystemMetrics, encode_frame
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM, sanitize_name

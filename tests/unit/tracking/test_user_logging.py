@@ -12,9 +12,7 @@ import torch
 from matplotlib.figure import Figure
 from PIL import Image
 
-from ripieno.cluster.text_sanitizing import SECRETS_ENV
-from ripieno.orchestrator.storage.user_logged_data import RECORDS, UserLog, read_records
-from ripieno.run_logging import (
+from ripieno._shared.run_logging import (
     log_file,
     log_image,
     log_metrics,
@@ -24,6 +22,8 @@ from ripieno.run_logging import (
     log_to,
     mute_logging,
 )
+from ripieno.cluster.text_sanitizing import SECRETS_ENV
+from ripieno.orchestrator.engine.storage.user_logged_data import RECORDS, UserLog, read_records
 from tests.support.tracked_runs import sqlite_uri
 
 
@@ -115,7 +115,7 @@ def test_other_runs_can_be_read_and_mlflow_is_unchanged_outside_of_a_run(tmp_pat
 @pytest.mark.slow
 def test_mlflow_is_redirected_when_it_is_imported_later(tmp_path):
     program = (
-        "import sys; from ripieno.run_logging import log_to\n"
+        "import sys; from ripieno._shared.run_logging import log_to\n"
         "with log_to(lambda record, file: print(record['metrics'])):\n"
         "    assert not {'mlflow', 'torch'} & sys.modules.keys()\n"
         "    from mlflow import log_metric; log_metric('a', 1)"
@@ -128,7 +128,7 @@ def test_mlflow_is_redirected_when_it_is_imported_later(tmp_path):
 @pytest.mark.slow
 def test_logging_works_without_the_internals_of_mlflow(tmp_path):
     program = (
-        "import mlflow.utils.validation; from ripieno.run_logging import log_to\n"
+        "import mlflow.utils.validation; from ripieno._shared.run_logging import log_to\n"
         "del mlflow.utils.validation._validate_metric\n"
         "with log_to(lambda record, file: print(record)), mlflow.start_run():\n"
         "    mlflow.log_metric('a', 1, 7); mlflow.log_params({'p': 2}); mlflow.log_dict({}, 'd.json')\n"

@@ -8,7 +8,7 @@ from msgspec import structs
 from ripieno.cluster.host_usage import GpuUsage, HostSampler, HostUsage
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.usage_and_quotas import record_idle_gpus, sum_usage_h
-from ripieno.orchestrator.worker_pools.worker_usage import WorkerUsage, summarize_usage
+from ripieno.orchestrator.engine.worker_pools.worker_usage import WorkerUsage, summarize_usage
 from tests.unit.controller.test_controller import entry
 
 

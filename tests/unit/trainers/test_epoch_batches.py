@@ -7,7 +7,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.strategies.batch_assignment import count_blocks_per_epoch
+from ripieno.orchestrator.runtime.strategy.batch_assignment import count_blocks_per_epoch
 from ripieno.trainers.errors import BlockMissing
 from ripieno.trainers.training.epoch_batches import (
     KeyedPermutation,

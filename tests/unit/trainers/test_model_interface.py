@@ -18,10 +18,10 @@ from torch.utils.data import TensorDataset
 
 from ripieno import Split
 from ripieno.data import ArrowData
-from ripieno.orchestrator.sites.site_errors import Refusal
-from ripieno.orchestrator.sites.site_task import require_same_interface, require_server_interface
+from ripieno.orchestrator.federate.sites.site_errors import Refusal
+from ripieno.orchestrator.federate.sites.site_task import require_same_interface, require_server_interface
+from ripieno.orchestrator.runtime.workers.federated_server_settings import _describe_server_model
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.workers.federated_server_settings import _describe_server_model
 from ripieno.trainers import Context, load_task, run_kind
 from ripieno.trainers.data.dataset_interface import describe_dataset
 from ripieno.trainers.data.prediction_inputs import load_new_files

@@ -305,8 +305,8 @@ def test_a_failed_step_does_not_affect_the_next() -> None:
 @pytest.mark.slow
 def test_validation_and_workers_do_not_import_slow_optional_modules() -> None:
     tried = (
-        "import sys, ripieno.orchestrator.workers.work_item_execution\n"
-        "from ripieno.orchestrator.preflight import check\n"
+        "import sys, ripieno.orchestrator.runtime.workers.work_item_execution\n"
+        "from ripieno.orchestrator.runs.preflight import check\n"
         "from ripieno.trainers.optimizing.optimizer_construction import *\n"
         "from ripieno.trainers import check_optimizer\n"
         "from ripieno.trainers.optimizing.optimizer_construction import UNSUPPORTED as REFUSED; "

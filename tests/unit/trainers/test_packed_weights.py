@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn.utils.parametrizations import weight_norm
 
 import ripieno
-from ripieno.orchestrator.verbs.search.weight_sharing_checks import check_sliceable
+from ripieno.orchestrator.search.autohas.weight_sharing_checks import check_sliceable
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.models.supernet_module import Supernet
 from ripieno.trainers.models.supernet_weight_slicing import (

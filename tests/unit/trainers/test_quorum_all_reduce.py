@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from ripieno.ballots import Rule
+from ripieno._shared.ballots import Rule
 from ripieno.trainers.errors import BackwardTimeout, ReplicasDiffer
 from ripieno.trainers.gradient_exchange import process_group
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient

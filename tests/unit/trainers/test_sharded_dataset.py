@@ -13,8 +13,8 @@ import torch
 from torch import nn
 from torch.utils.data import Dataset, Subset, TensorDataset
 
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers import Context, Split, Task, run_kind
 from ripieno.trainers.data import Shards, sequential_sample_cache

@@ -12,8 +12,8 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.optim import SGD
 
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.trainers.training.training_loop_options import StepOptions, TrainOptions, encode_options
 from tests.support.digits_runs import open_inline_pool

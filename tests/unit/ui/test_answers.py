@@ -6,22 +6,22 @@ from random import Random
 
 import pytest
 
-from ripieno.orchestrator.core.event_and_action_types import HOST, Cause, EventBatch, Failure, Joined, Result
-from ripieno.orchestrator.html_report.run_charts_and_metrics import load_tables
-from ripieno.orchestrator.journal.records import Resumed
-from ripieno.orchestrator.models.trial_table_rows import TrialRow, build_trial_table
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.engine.core.event_and_action_types import HOST, Cause, EventBatch, Failure, Joined, Result
+from ripieno.orchestrator.engine.journal.records import Resumed
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency
+from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import load_tables
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.web_ui.page_url import PageUrl
+from ripieno.orchestrator.runs.web_ui.run_data_cache import Source
+from ripieno.orchestrator.runs.web_ui.run_logs import find_first_error, read_output
+from ripieno.orchestrator.runs.web_ui.search_trials import Trials
+from ripieno.orchestrator.runs.web_ui.tables import search_items, sort_items
+from ripieno.orchestrator.runtime.models.trial_table_rows import TrialRow, build_trial_table
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.spec import Search, Spec
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.ui.page_url import PageUrl
-from ripieno.orchestrator.ui.run_data_cache import Source
-from ripieno.orchestrator.ui.run_logs import find_first_error, read_output
-from ripieno.orchestrator.ui.search_trials import Trials
-from ripieno.orchestrator.ui.tables import search_items, sort_items
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency
-from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from tests.support.digits_runs import digits_spec, open_inline_pool
 from tests.support.web_pages import read_rows, read_view
 from tests.unit.cli.test_run_listing import append, make

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.replay.run_status import Run
-from ripieno.orchestrator.result_files.chart_types import Chart, Series
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.ui import event_stream
-from ripieno.orchestrator.ui.blocks import PageContent, Text
-from ripieno.orchestrator.ui.rendering import render_content, render_error
-from ripieno.orchestrator.ui.run_index import RunIndex
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.runs.replay.run_status import Run
+from ripieno.orchestrator.runs.web_ui import event_stream
+from ripieno.orchestrator.runs.web_ui.blocks import PageContent, Text
+from ripieno.orchestrator.runs.web_ui.rendering import render_content, render_error
+from ripieno.orchestrator.runs.web_ui.run_index import RunIndex
+from ripieno.orchestrator.runtime.result_files.chart_types import Chart, Series
 from tests.unit.cli.test_run_listing import DONE, append, make
 
 

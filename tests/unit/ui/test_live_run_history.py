@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.html_report.chart_data import CELLS, History, Timeline, read_history
-from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.journal.records import Ended, Record, Resumed, Started
-from ripieno.orchestrator.replay.live_journal_reader import JournalFollower
-from ripieno.orchestrator.replay.stored_run_reader import read_run
-from ripieno.orchestrator.summary.late_worker_results import Verdict
+from ripieno.orchestrator.engine.journal.file_journal import FileJournal
+from ripieno.orchestrator.engine.journal.records import Ended, Record, Resumed, Started
+from ripieno.orchestrator.runs.html_report.chart_data import CELLS, History, Timeline, read_history
+from ripieno.orchestrator.runs.replay.live_journal_reader import JournalFollower
+from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+from ripieno.orchestrator.runtime.summary.late_worker_results import Verdict
 from tests.support.recorded_events import make_spec, record_event_batches
 
 SPEC = make_spec(epochs=0.1)

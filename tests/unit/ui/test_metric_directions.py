@@ -7,13 +7,13 @@ from typing import Any, get_args
 
 import pytest
 
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.replay.metric_direction import SELECTIONS, find_direction
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.runs.replay.metric_direction import SELECTIONS, find_direction
+from ripieno.orchestrator.runs.web_ui.run_data_cache import Source
+from ripieno.orchestrator.runtime.summary.run_outcome_file import save_outcome
 from ripieno.orchestrator.spec import SECTIONS, Spec
 from ripieno.orchestrator.spec.shared_sections import ByMetric, Section
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.summary.run_outcome_file import save_outcome
-from ripieno.orchestrator.ui.run_data_cache import Source
 from tests.support.web_pages import read_rows, read_view
 from tests.unit.cli.test_commands import ripieno
 from tests.unit.cli.test_run_listing import DONE, append, make_outcome

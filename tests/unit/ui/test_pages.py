@@ -9,26 +9,26 @@ from shutil import rmtree
 import pytest
 from starlette.testclient import TestClient
 
-from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.client.credentials_file import FILE
-from ripieno.orchestrator.client.run_status import DesiredState
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.engine_processes import get_log_path
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
-from ripieno.orchestrator.core.event_and_action_types import Cause, Event, EventBatch, Joined, Left
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Event, EventBatch, Joined, Left
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.storage.rejected_connection_log import RejectionLog
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.runs.client.controller_client import Client
+from ripieno.orchestrator.runs.client.credentials_file import FILE
+from ripieno.orchestrator.runs.client.run_status import DesiredState
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.web_ui.page_url import PageUrl
+from ripieno.orchestrator.runs.web_ui.run_data_cache import Source
+from ripieno.orchestrator.runs.web_ui.run_page import collect_run
+from ripieno.orchestrator.runs.web_ui.security import Authenticator
+from ripieno.orchestrator.runs.web_ui.server import create_app
+from ripieno.orchestrator.runtime.result_files.run_id_file import save_identity
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.rejected_connection_log import RejectionLog
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.tracking.run_id_file import save_identity
-from ripieno.orchestrator.ui.page_url import PageUrl
-from ripieno.orchestrator.ui.run_data_cache import Source
-from ripieno.orchestrator.ui.run_page import collect_run
-from ripieno.orchestrator.ui.security import Authenticator
-from ripieno.orchestrator.ui.server import create_app
 from tests.support.digits_runs import digits_spec, open_inline_pool
 from tests.unit.cli.test_run_listing import append, make
 
@@ -40,7 +40,7 @@ EVIL = "<img src=x onerror=alert(1)>"
 @pytest.fixture(autouse=True)
 def _read_everything_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("run_page", "run_data_cache"):
-        monkeypatch.setattr(f"ripieno.orchestrator.ui.{module}.READ_S", 600.0)
+        monkeypatch.setattr(f"ripieno.orchestrator.runs.web_ui.{module}.READ_S", 600.0)
 
 
 def source(state: Path) -> Source:

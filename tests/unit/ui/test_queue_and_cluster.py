@@ -10,7 +10,6 @@ from starlette.testclient import TestClient
 
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.orchestrator.cli.run_inspection_commands import show
-from ripieno.orchestrator.client.credentials_file import FILE, VARIABLE
 from ripieno.orchestrator.controller import grpc_service
 from ripieno.orchestrator.controller.admin_settings import Maintenance, save_setting
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
@@ -18,15 +17,16 @@ from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.page_process import PROGRAM
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import Controller
+from ripieno.orchestrator.controller.scheduling import Goodput
 from ripieno.orchestrator.controller.usage_and_quotas import Limits
-from ripieno.orchestrator.core.event_and_action_types import GPUS, HOST, Actions, Cause, EventBatch, Joined, Left
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.replay.run_status import read_status
-from ripieno.orchestrator.running.controller_heartbeat import send_heartbeats
-from ripieno.orchestrator.running.stop_signal import NeverStop
-from ripieno.orchestrator.scheduling import Goodput
-from ripieno.orchestrator.ui.run_data_cache import Source
-from ripieno.orchestrator.ui.server import create_app
+from ripieno.orchestrator.engine.core.event_and_action_types import GPUS, HOST, Actions, Cause, EventBatch, Joined, Left
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.runs.client.credentials_file import FILE, VARIABLE
+from ripieno.orchestrator.runs.lifecycle.controller_heartbeat import send_heartbeats
+from ripieno.orchestrator.runs.lifecycle.stop_signal import NeverStop
+from ripieno.orchestrator.runs.replay.run_status import read_status
+from ripieno.orchestrator.runs.web_ui.run_data_cache import Source
+from ripieno.orchestrator.runs.web_ui.server import create_app
 from tests.support.digits_runs import digits_spec
 from tests.support.remote_worker import wait_until
 from tests.support.virtual_engines import VirtualEngines

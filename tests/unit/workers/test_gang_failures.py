@@ -13,11 +13,11 @@ import pytest
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.peer_host_connections import PEER_HOSTS_ENV
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.event_and_action_types import Ref, Work
-from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.workers.local_rank_supervision import GangEnded
-from ripieno.orchestrator.workers.multi_rank_worker import Gang
-from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
+from ripieno.orchestrator.engine.core.event_and_action_types import Ref, Work
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.runtime.workers.local_rank_supervision import GangEnded
+from ripieno.orchestrator.runtime.workers.multi_rank_worker import Gang
+from ripieno.orchestrator.runtime.workers.worker_process_setup import TaskSettings
 from ripieno.trainers import Context, run_kind
 from tests.support.fork_server import get_fork_server
 from tests.support.gpt_task import HangingRank

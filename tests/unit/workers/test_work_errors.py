@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from ripieno.orchestrator.core.event_and_action_types import Cause, Ref, Work
+from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Ref, Work
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.errors import ValueConflict, ValueMissing
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.workers.work_item_execution import MAX_MESSAGE_CHARS, classify_error, make_executor
+from ripieno.orchestrator.runtime.workers.work_item_execution import MAX_MESSAGE_CHARS, classify_error, make_executor
 from ripieno.trainers import Context, load_task
 from ripieno.trainers.determinism import Determinism, get_determinism, set_determinism
 from ripieno.trainers.errors import NonFinite, ValueDamaged

@@ -13,11 +13,11 @@ import pytest
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.cluster.worker_connections.grpc_server import SessionServer
-from ripieno.orchestrator.core.event_and_action_types import PREPARE, Cause, Failure, Ref, Work
-from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.worker_pools.latency_models import Pareto
-from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings, work_for_engine
-from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
+from ripieno.orchestrator.engine.core.event_and_action_types import PREPARE, Cause, Failure, Ref, Work
+from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.engine.worker_pools.latency_models import Pareto
+from ripieno.orchestrator.runtime.workers.worker_main_loop import WorkerSettings, work_for_engine
+from ripieno.orchestrator.runtime.workers.worker_process_setup import TaskSettings
 from tests.support.sessions import Recorder, assignment
 
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from ripieno._shared.uri_detection import describe_uri
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.tabular_files.csv_reader import Verbatim
 from ripieno.trainers.tabular_files.data_file_reader import (
@@ -20,7 +21,6 @@ from ripieno.trainers.tabular_files.data_file_reader import (
     translate_arrow_errors,
 )
 from ripieno.trainers.tabular_files.path_resolution import DataFile
-from ripieno.uri_detection import describe_uri
 
 READER_VERSION = 7
 """Increase this when a reader returns something else for the same file, to invalidate the cache."""

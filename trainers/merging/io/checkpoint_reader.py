@@ -17,6 +17,7 @@ import msgspec
 import torch
 from torch import Tensor
 
+from ripieno._shared.uri_detection import describe_uri
 from ripieno.trainers.errors import DataInvalid, DtypeUnsupported, ValueDamaged
 from ripieno.trainers.merging.errors import SourceInvalid
 from ripieno.trainers.merging.io.file_hashes import CHANGED
@@ -32,7 +33,6 @@ from ripieno.trainers.tensors.file_sha256 import read_file_identity
 from ripieno.trainers.tensors.safetensors_encoding import decode
 from ripieno.trainers.weights.compressed_model_file import COMPRESSED, DTYPES, CompressedModel
 from ripieno.trainers.weights.model_description import read_json_object
-from ripieno.uri_detection import describe_uri
 
 INDEX = "model.safetensors.index.json"
 SINGLE = "model.safetensors"

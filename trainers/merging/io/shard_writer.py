@@ -21,6 +21,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from torch import Tensor
 
+from ripieno._shared.uri_detection import describe_uri
 from ripieno.trainers.merging.errors import DiskTooSmall, ResultNonFinite, SourceNonFinite
 from ripieno.trainers.merging.io.checkpoint_reader import INDEX, SINGLE
 from ripieno.trainers.merging.io.config_files import copy_config_files, read_source_interface
@@ -34,7 +35,6 @@ from ripieno.trainers.tensors.file_sha256 import FileDigest
 from ripieno.trainers.tensors.safetensors_encoding import make_safetensors_header, view_bytes
 from ripieno.trainers.weights.model_description import ModelDescription, read_privacy_record
 from ripieno.trainers.weights.privacy_loss_metadata import PrivacyRecord
-from ripieno.uri_detection import describe_uri
 
 MANIFEST = "merge.json"
 UNFINISHED = ".unfinished"

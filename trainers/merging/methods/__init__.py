@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ripieno.plugins import Registry
+from ripieno._shared.plugins import Registry
 from ripieno.trainers.merging.errors import MethodUnknown
 from ripieno.trainers.merging.method_interface import MergeMethod
 from ripieno.trainers.merging.methods.dare_and_della import dare, dare_ties, della

@@ -7,7 +7,7 @@ from math import isfinite, sqrt
 
 import msgspec
 
-from ripieno import behaviors
+from ripieno._shared import behaviors
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.evaluate import collect_metrics
 from ripieno.trainers.operations.federate.client_state import OWN, enter_client

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from ripieno import behaviors
+from ripieno._shared import behaviors
 from ripieno.trainers.aggregation import AggregationResult, Cohort, Rule, Update, make_rule
 from ripieno.trainers.aggregation.dp_fedavg import Privacy, compute_private_mean
 from ripieno.trainers.aggregation.proxy_distribution_shift import is_shifted

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from ripieno import behaviors
+from ripieno._shared import behaviors
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.models.supernet_module import Supernet
 from ripieno.trainers.operations.evaluate import collect_metrics, compute_validation_metrics

@@ -24,7 +24,7 @@ from safetensors.torch import load, save
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
-from ripieno.private_names import get_private, set_private
+from ripieno._shared.private_names import get_private, set_private
 from ripieno.trainers.tasks.example_model_inputs import describe_structure, iter_tensors, rebuild_argument
 from ripieno.trainers.tasks.metrics import Each, MetricValue, Total, Weighted
 

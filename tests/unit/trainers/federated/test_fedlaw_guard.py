@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from ripieno.behaviors import BEHAVIOR
+from ripieno._shared.behaviors import BEHAVIOR
 from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import Context, Split, Task, Tensors, fingerprint
 from ripieno.trainers.aggregation import Cohort, Update, make_rule

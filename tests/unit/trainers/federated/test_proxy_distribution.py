@@ -11,9 +11,9 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from ripieno.orchestrator.federate.preflight_checks import check_federate
+from ripieno.orchestrator.federate.verb_definition import _encode_proxy
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.verbs.federate.preflight_checks import check_federate
-from ripieno.orchestrator.verbs.federate.verb_definition import _encode_proxy
 from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import Context, Split, Task, Tensors, fingerprint
 from ripieno.trainers.aggregation import Cohort, Update

@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import save_file
 from torch import nn
 
-from ripieno.orchestrator.models.model_reference_resolution import SourceMissing, find_models
+from ripieno.orchestrator.runtime.models.model_reference_resolution import SourceMissing, find_models
 from ripieno.trainers.weights.wrapper_prefixes import match_wrapped_names
 
 STATE = {"a.weight": torch.arange(12.0).view(3, 4)[1:].T, "b": torch.ones(2).bfloat16(), "count": torch.tensor(3)}

@@ -8,8 +8,8 @@ import torch
 from safetensors.torch import save_file
 from structlog.testing import capture_logs
 
-from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers.merging import open_source
 from ripieno.trainers.merging.checkpoint_order import sort_by_step, undo_shell_order

@@ -1,5 +1,0 @@
-"""The pure state machine that drives every run, and its interfaces."""
-
-from ripieno.orchestrator.core.state_machine import Core
-
-__all__ = ["Core"]

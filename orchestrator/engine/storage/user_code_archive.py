@@ -1,0 +1,128 @@
+"""Packing of a user's code folder into a ZIP file for nodes that cannot access it."""
+
+from __future__ import annotations
+
+import io
+import json
+import zipfile
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+from ripieno.cluster.zip_archives import FileContent, read_content, zip_contents
+from ripieno.orchestrator.engine.storage.git_status import list_git_files
+from ripieno.orchestrator.errors import BadInput
+
+MAX_PACKAGE_BYTES = 100 << 20
+"""Size limit of a package, which is meant for code rather than data."""
+
+GENERATED = ("__pycache__", "node_modules", "runs", "mlartifacts", "mlflow.db")
+"""Files and folders that are left out unless Git tracks them, like hidden ones and virtual environments."""
+
+ACCESS_KEYS, MAX_ACCESS_BYTES = {"address", "token", "certificate"}, 1 << 16
+"""The identifying part of an access file."""
+
+
+class FolderTooLarge(BadInput):
+    """A code folder is too large to upload with a run. `size` is in bytes."""
+
+    def __init__(self, folder: str, size: int) -> None:
+        super().__init__(folder, size)
+        self.folder, self.size = folder, size
+
+    def __str__(self) -> str:
+        return (
+            f"{self.folder} is uploaded with the run, but has {self.size / 1e6:,.0f} MB; the limit is "
+            f"{MAX_PACKAGE_BYTES / 1e6:,.0f} MB. Start from a folder that has only code, or list the other files in "
+            ".gitignore. Keep data on storage that the cluster can read."
+        )
+
+
+def pack_folder(
+    folder: Path,
+    compression: int = zipfile.ZIP_DEFLATED,
+    *,
+    required: Iterable[str] = (),
+    warn: Callable[[str], None] = lambda message: None,
+    replaced: Mapping[str, FileContent] = {},
+) -> bytes:
+    """Zip the files of `list_package_files` and the `required` ones, deterministically.
+
+    Args:
+        replaced: Files that are packed with this content, whatever the folder has now.
+
+    Raises:
+        FolderTooLarge: The files exceed `MAX_PACKAGE_BYTES`.
+    """
+    files = {*list_package_files(folder, warn), *required} - replaced.keys()
+    if (size := sum((folder / file).stat().st_size for file in files)) > MAX_PACKAGE_BYTES:
+        raise FolderTooLarge(str(folder), size)
+    names = sorted({*files, *replaced})
+    return zip_contents(((name, replaced.get(name) or read_content(folder / name)) for name in names), compression)
+
+
+def list_package_files(folder: Path, warn: Callable[[str], None] = lambda message: None) -> Sequence[str]:
+    """List the files that Git tracks, with submodules, and other files unless they are ignored, hidden or generated.
+
+    A folder that Git ignores entirely counts as being outside the repository. `warn` receives a message for each
+    omission that users may not expect.
+    """
+    files = _list_files(folder, (), lambda path, why: warn(f"{path.relative_to(folder)} is not uploaded: {why}"))
+    return sorted(str(file.relative_to(folder)) for file in files)
+
+
+def has_untracked_files(folder: Path, package: bytes) -> bool:
+    """Return whether a folder's package has a file that Git does not track, directly or through a symbolic link."""
+    tracked = list_git_files(folder, "--cached", "--recurse-submodules")
+    with zipfile.ZipFile(io.BytesIO(package)) as archive:
+        return any(tracked.isdisjoint([name, *map(str, Path(name).parents)]) for name in archive.namelist())
+
+
+def _list_files(folder: Path, above: Sequence[Path], omit: Callable[[Path, str], None]) -> Iterator[Path]:
+    """Yield a folder's files. `above` holds the resolved folders being listed, to detect loops of symbolic links."""
+    if folder.resolve() in above:
+        return
+    tracked, untracked = set[str](), set[str]()
+    if not above or folder.is_symlink() or (folder / ".git").exists():
+        tracked, untracked = (
+            list_git_files(folder, "--cached"),
+            list_git_files(folder, "--others", "--exclude-standard"),
+        )
+    in_git = bool(tracked or untracked)
+    for name in sorted(tracked | untracked if in_git else (path.name for path in folder.iterdir())):
+        path = folder / name
+        if name not in tracked and _is_excluded(folder, name, omit):
+            continue
+        if name.encode(errors="ignore").decode() != name:
+            omit(path, "its name is not valid UTF-8")
+        elif path.is_file():
+            yield path
+        elif not path.is_dir():
+            continue
+        elif in_git and path.is_symlink() and not any(path.glob("*.py")):
+            omit(path, "it links to a folder without Python files, which is assumed to hold data")
+        elif name in tracked and not any(path.iterdir()):
+            omit(path, "the submodule is empty; run `git submodule update --init`")
+        else:
+            yield from _list_files(path, (*above, folder.resolve()), omit)
+
+
+def _is_excluded(folder: Path, name: str, omit: Callable[[Path, str], None]) -> bool:
+    """Return whether to leave out a path that Git does not track."""
+    path, parts = folder / name, Path(name).parts
+    if ".env" in (path.suffix, path.name) or path.name.startswith(".env."):
+        if path.is_file():
+            omit(path, "it may contain secrets; pass them with the spec key environment.secrets")
+        return True
+    if any(part.startswith(".") or part in GENERATED for part in parts):
+        return True
+    return (folder / parts[0] / "pyvenv.cfg").exists() or _is_access_file(path)
+
+
+def _is_access_file(file: Path) -> bool:
+    if not file.is_file() or file.stat().st_size > MAX_ACCESS_BYTES:
+        return False
+    try:
+        content = json.loads(file.read_bytes())
+    except (ValueError, RecursionError):
+        return False
+    return isinstance(content, dict) and content.keys() >= ACCESS_KEYS

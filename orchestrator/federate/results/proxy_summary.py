@@ -1,0 +1,56 @@
+"""Summary rows and warnings for the aggregation rules that train on a proxy set."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from ripieno.orchestrator.runtime.result_files.result_writer_interface import Pairs
+
+KEPT = "fedlaw_kept"
+KEPT_ROUNDS = "fedlaw_kept_rounds"
+TRAINED = "fine_tuned"
+TRAINED_ROUNDS = "server_trained_rounds"
+GAMMA = "gamma"
+LACKS = "proxy_lacks."  # prefix of a class without proxy samples
+
+PROBLEMS = {
+    "proxy_too_small": "federate.proxy has fewer than 20 samples, too few for FedLAW's held-out check, so fedlaw used "
+    "FedAvg. Give the server more samples",
+    "proxy_shifted": "federate.proxy (from the validation split) seems to have another distribution than the training "
+    "split, and the server pulls the model toward it. If that is not intended, set federate.aggregation to fedavg",
+}
+"""Warnings, by the round metric that raises them."""
+
+
+def is_proxy_problem(metric: str) -> bool:
+    return metric in PROBLEMS or metric.startswith(LACKS)
+
+
+def describe_proxy_problems(metrics: Collection[str]) -> Iterator[str]:
+    """Yield a warning for each problem that these metric names show."""
+    yield from (text for name, text in PROBLEMS.items() if name in metrics)
+    if lacking := ", ".join(name.removeprefix(LACKS) for name in metrics if name.startswith(LACKS)):
+        yield f"federate.proxy has no sample of the classes {lacking}; by default, built-in rules then use FedAvg"
+
+
+def count_proxy_use(rounds: Sequence[Mapping[str, float]]) -> dict[str, int]:
+    """Count the rounds that kept FedLAW's weights, and those that kept the server's training, if the rule has them."""
+    return {
+        name: int(sum(flags))
+        for name, flag in ((KEPT_ROUNDS, KEPT), (TRAINED_ROUNDS, TRAINED))
+        if (flags := [metrics[flag] for metrics in rounds if flag in metrics])
+    }
+
+
+def summarize_proxy_use(rounds: Sequence[Mapping[str, float]]) -> Pairs:
+    """Return summary rows from the metrics of all rounds: whose model the server kept, and the warnings."""
+    rows = []
+    counts = count_proxy_use(rounds)
+    if (kept := counts.get(KEPT_ROUNDS)) is not None:
+        tuned = sum(bool(metrics.get(TRAINED)) and not metrics[KEPT] for metrics in rounds)
+        others = f"a fine-tuned FedAvg in {tuned:,}, plain FedAvg in {len(rounds) - kept - tuned:,}"
+        rows.append((KEPT_ROUNDS.replace("_", " "), f"{kept:,} of {len(rounds):,}; {others}"))
+    if TRAINED_ROUNDS in counts:
+        rows.append(("server trained", f"on the proxy set in {counts[TRAINED_ROUNDS]:,} of {len(rounds):,} rounds"))
+    names = dict.fromkeys(name for metrics in rounds for name in metrics if is_proxy_problem(name))
+    return [*rows, *(("warning", text) for text in describe_proxy_problems(names))]

@@ -1,0 +1,111 @@
+"""Preflight checks of `merge`: its sources, its methods, and their fit to the task."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from math import ceil
+from typing import TYPE_CHECKING
+
+from ripieno.orchestrator.merge.strategy.candidate_model import DATA_DEPENDENT_METHODS
+from ripieno.orchestrator.runtime.strategy.batch_assignment import count_blocks_per_epoch
+from ripieno.orchestrator.runtime.verb.check_initial_weights import describe_origin, find_interface_error
+from ripieno.orchestrator.runtime.verb.check_optimizer import check_optimizer_section, check_scheduler
+from ripieno.orchestrator.runtime.verb.verb_interface import StageDryRun
+from ripieno.orchestrator.spec.merge_section import Merge
+from ripieno.orchestrator.spec.top_level_schema import Spec
+from ripieno.orchestrator.spec.validation_errors import Violation, reject
+from ripieno.trainers.tasks.dataset_splits import Split
+
+if TYPE_CHECKING:
+    from ripieno.orchestrator.merge.merge_input_validation import SpecModel
+    from ripieno.trainers import Context
+
+
+def check_merge(spec: Spec, context: Context | None) -> Iterator[Violation]:
+    """Run the preflight checks of `merge`. Cost: reads every source once, and downloads those in MLflow."""
+    from ripieno.orchestrator.merge.merge_input_validation import find_merge_inputs, validate_merge_inputs
+
+    merge = spec.merge
+    assert merge is not None
+    if merge.parents is not None:
+        yield from check_optimizer_section(("merge", "parents", "optimizer"), merge.parents.optimizer)
+        if context is not None and (schedule := (parents := merge.parents).learning_rate_schedule) is not None:
+            blocks = count_blocks_per_epoch(context.samples(Split.TRAIN), parents.batch_size, parents.drop_last)
+            steps = ceil(max(parents.epochs, parents.start_epochs) * (blocks if schedule.per == "round" else 1))
+            yield from check_scheduler("merge.parents", schedule, parents.optimizer, steps - 1)
+    yield from (problems := [*validate_merge_inputs(spec, None if context is None else context.task)])
+    if context is not None:
+        sources = () if problems else find_merge_inputs(spec).sources
+        for keys, model in sources:
+            origin = describe_origin(spec, "source", model.open())
+            if why := find_interface_error(origin, model.arguments or merge.model, context):
+                yield reject(keys, why, ("task",))
+        if any("ensemble" in recipe for recipe in merge.method):
+            yield from _check_member_outputs(context, merge, sources)
+        yield from _check_source_data(context, merge, len(sources) or merge.max_sources)
+
+
+def _check_member_outputs(context: Context, merge: Merge, sources: Sequence[SpecModel]) -> Iterator[Violation]:
+    """Check that an ensemble's members predict equally many classes or values. Cost: one sample per architecture."""
+    import torch
+
+    from ripieno.trainers.operations.predict import compute_predictions
+
+    architectures: dict[str, SpecModel] = {}
+    for named in sources:
+        architectures.setdefault(repr(named.found.arguments), named)
+    by_width: dict[int, SpecModel] = {}
+    for named in architectures.values() if len(architectures) > 1 else ():
+        try:
+            model = context.new_model(merge.model if named.found.arguments is None else named.found.arguments)
+            predictions = compute_predictions(model, Split.VALIDATION, torch.arange(1), context)
+        except (Exception, SystemExit):  # the dry run or the run reports errors of the user's code
+            continue
+        by_width.setdefault(predictions["values" if "values" in predictions else "probabilities"].shape[1], named)
+    if len(by_width) > 1:
+        widths = ", ".join(f"{named.found.name} has {width}" for width, named in by_width.items())
+        why = f"differ in their numbers of classes or outputs: {widths}. An ensemble needs the same classes in all."
+        yield reject(("merge", "sources"), why)
+
+
+def _check_source_data(context: Context, merge: Merge, sources: int) -> Iterator[Violation]:
+    """Check that the dataset assigns training samples to sources, if a method needs each source's own data."""
+    from ripieno.trainers.data.client_partition import Natural
+    from ripieno.trainers.errors import ClientIdsMissing
+
+    named = [(name, options.get("data", "")) for recipe in merge.method for name, options in recipe.items()]
+    needing_data = [name for name, data in named if name == "regmean_plusplus" or "own" in (data or "")]  # type: ignore[operator]
+    if not needing_data:
+        return
+    try:
+        context.clients(Natural(sources))
+    except ClientIdsMissing as error:
+        why = (
+            f"is {needing_data[0]}, which runs each input model on its own training samples, and finds them by client "
+            f"ID (one client per model). But {error.problem}. Fix the dataset, or change merge.method."
+        )
+        yield reject(("merge", "method"), why, ("task",))
+    except (Exception, SystemExit):  # errors of the user's dataset are reported elsewhere
+        return
+
+
+def plan_dry_run(spec: Spec) -> StageDryRun:
+    """Plan the dry run of `merge`."""
+    from ripieno.orchestrator.merge.merge_input_validation import find_merge_inputs, get_common_arguments
+    from ripieno.trainers.dry_run import DryRunPlan
+
+    assert spec.merge is not None
+    merge = spec.merge
+    named = {name for recipe in merge.method for name in recipe}
+    parents = merge.parents
+    plan = DryRunPlan(
+        model=merge.build_arguments
+        if parents is not None
+        else get_common_arguments(merge, find_merge_inputs(spec).all),
+        trained_splits=(Split.TRAIN,) if parents is not None or named & DATA_DEPENDENT_METHODS else (),
+        batch_size=64 if parents is None else min(parents.micro_batch_size or parents.batch_size, parents.batch_size),
+        optimizers={} if parents is None else {"optimizer": parents.optimizer.settings},
+        predicts="ensemble" in named,
+        flips=merge.negative_flips is not None,
+    )
+    return StageDryRun(plan, {"optimizer": ("merge", "parents", "optimizer")}, ((("merge",), merge),))

@@ -1,0 +1,32 @@
+"""The controller's calls that only the web UI uses."""
+
+from __future__ import annotations
+
+import time
+
+from ripieno.orchestrator.runs.client.controller_client import POLL_S, Client
+from ripieno.orchestrator.runs.client.response_types import SubmittedRun
+from ripieno.protos import controller_pb2 as pb
+
+
+class UiClient(Client):
+    """A client with the web UI's calls, which raise like the others. protos/controller.proto describes the results."""
+
+    def find_run(self, name: str) -> SubmittedRun | None:
+        return next(iter(self.describe([name], skip_unknown=True)), None)
+
+    def list_changes(self, since_s: float, offset: int) -> pb.ListChangesResponse:
+        request = pb.ListChangesRequest(since_s=since_s, offset=offset)
+        changes: pb.ListChangesResponse = self._call_with_failover("ListChanges", request)
+        return changes
+
+    def fetch_overview(self, run: str = "") -> pb.Overview:
+        overview: pb.Overview = self._call_with_failover("GetOverview", pb.OverviewRequest(run=run))
+        return overview
+
+    def fetch_page(self, url: str, with_charts: bool) -> bytes:
+        """Return a page as JSON, as soon as the controller has capacity."""
+        request = pb.PageRequest(url=url, with_charts=with_charts)
+        while not (page := self._call_with_failover("GetPage", request).json):
+            time.sleep(POLL_S)
+        return bytes(page)

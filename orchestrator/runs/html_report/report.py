@@ -1,0 +1,89 @@
+"""The HTML report of one run, or of several side by side."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import count
+from pathlib import Path
+
+from markupsafe import Markup
+
+from ripieno.orchestrator.runs.html_report.chart_data import read_history
+from ripieno.orchestrator.runs.html_report.html_templates import HERE, encode_script_json, load_templates
+from ripieno.orchestrator.runs.html_report.plotly_figure import convert_chart
+from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import (
+    build_run_charts,
+    chart_learning,
+    collect_details,
+    load_run_tables,
+    select_headline_metrics,
+)
+from ripieno.orchestrator.runs.replay.run_status import read_status
+from ripieno.orchestrator.runtime.result_files.chart_types import Chart
+
+
+def write_report(title: str, summaries: Mapping[Path, str], file: Path, *, compared: bool) -> None:
+    """Write the report atomically.
+
+    Args:
+        summaries: Summary text of each run, by folder.
+        compared: Draw the learning curves of all runs in shared charts.
+
+    Raises JournalDamaged, DecisionMismatch or OSError. Cost: that of `explain.decisions`, and 5 MB.
+    """
+    runs = {folder: read_status(folder, verify_models=False) for folder in summaries}
+    followed = {folder: read_history(folder) for folder in summaries}
+    histories = {folder: follower.observer for folder, follower in followed.items()}
+    parts = []
+    if compared:
+        curves = list(chart_learning({folder.name: history for folder, history in histories.items()}))
+        parts.append(ReportSection("Side by side", "", {}, curves))
+    for folder, words in summaries.items():
+        run, history = runs[folder], histories[folder]
+        heading, text = (
+            folder.name if len(summaries) > 1 else "",
+            f"{run.verb} {run.spec.get('task', '')}".rstrip() + f", {run.status}",
+        )
+        tables = load_run_tables(run)
+        charts = build_run_charts(run, history, tables, with_learning=not compared)
+        parts.append(
+            ReportSection(heading, text, select_headline_metrics(run, history), charts, collect_details(run, words))
+        )
+    written = file.with_name(f"{file.name}.tmp")
+    written.write_text(render_page(title, parts), encoding="utf-8")
+    written.replace(file)
+
+
+@dataclass(frozen=True, slots=True)
+class ReportSection:
+    """A page section: heading, intro, headline metrics, charts and collapsible texts (`details`)."""
+
+    heading: str
+    intro: str = ""
+    figures: Mapping[str, str] = field(default_factory=dict)
+    charts: Sequence[Chart] = ()
+    details: Mapping[str, str] = field(default_factory=dict)
+
+
+def render_page(title: str, parts: Sequence[ReportSection]) -> str:
+    """Render the page as HTML. Cost: 5 MB, almost all of it Plotly."""
+    from plotly.offline import get_plotlyjs
+
+    numbers = count()
+    return (
+        load_templates()
+        .get_template("page.html")
+        .render(
+            title=title,
+            style=_read_asset("page.css"),
+            parts=[(part, [(next(numbers), chart) for chart in part.charts]) for part in parts],
+            charts=encode_script_json([convert_chart(chart) for part in parts for chart in part.charts]),
+            script=_read_asset("page.js"),
+            library=Markup(get_plotlyjs()),
+        )
+    )
+
+
+def _read_asset(file: str) -> Markup:
+    return Markup((HERE / file).read_text(encoding="utf-8"))

@@ -1,0 +1,172 @@
+"""Restoration of the core from a run's journal, with every value that it may still use."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from itertools import islice
+
+import structlog
+
+from ripieno.orchestrator.engine.core import Core
+from ripieno.orchestrator.engine.core.event_and_action_types import DEVICE, WORKER, Ref, is_restored
+from ripieno.orchestrator.engine.journal.code_version import get_code_version
+from ripieno.orchestrator.engine.journal.records import Ended
+from ripieno.orchestrator.engine.journal.snapshots import RestorePoint
+from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import find_idle_refs, find_live_refs
+from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.errors import JournalDamaged, RunFailed, ValueMissing
+from ripieno.orchestrator.runs.lifecycle.garbage_collection import collect_rarely
+from ripieno.orchestrator.runs.lifecycle.recovery_and_export_executor import DirectExecutor
+from ripieno.orchestrator.runs.lifecycle.run_folder_creation import describe_this_machine, end_journal
+from ripieno.orchestrator.runs.lifecycle.run_storage_handles import OpenRun
+from ripieno.orchestrator.runs.replay.dataset_change_detection import find_changed_splits
+from ripieno.orchestrator.runs.replay.journal_replay import (
+    build_replay_core,
+    register_checksums,
+    require_same_decisions,
+    restore,
+)
+from ripieno.orchestrator.runs.replay.lost_tensor_recomputation import Recomputation
+from ripieno.orchestrator.runtime.workers.worker_process_setup import GPU
+from ripieno.orchestrator.tracking import Tracker
+from ripieno.trainers.tasks.source_code_hashes import find_changed_sources
+
+TRUNCATED_NOTE = "metrics that were discarded from the journal (keep_journal: since_snapshot)"
+CODE_CHANGED_NOTE = (
+    "the run can continue with the changed Ripieno code, but new results may not be bit-identical to those of the "
+    "original code"
+)
+DEVICE_CHANGED_NOTE = (
+    "rounding and random numbers differ between devices, so the weights will differ from those of an uninterrupted "
+    "run, and `ripieno replay` will not be able to verify the weights"
+)
+TASK_RESAMPLED_NOTE = "their scores so far belong to the original values"
+DATA_CHANGED_NOTE = "the run continues with the changed data, so `ripieno replay` may not reproduce the run's weights"
+
+_log = structlog.get_logger()
+
+
+@collect_rarely()  # collections would take most of the time that a large search's snapshots need
+def restore_core(run: OpenRun, tracker: Tracker | None) -> tuple[Core, Recomputation]:
+    """Restore the core from the newest snapshot whose values can be read or recomputed.
+
+    Returns the core and the work that `recompute` must do before the core can run.
+
+    Events that MLflow may have missed are sent to `tracker` again.
+
+    Raises:
+        RunFailed: The journal leads to a failure.
+        DecisionMismatch: This code makes different decisions than the recorded ones.
+        ValueMissing: An input of the run no longer exists.
+    """
+    points = list(run.snapshots.points(run.journal))
+    _log_changes(run, points)
+    for number, point in enumerate(points[:-1]):
+        try:
+            return _restore_from(run, points[number:], tracker)
+        except ValueMissing as missing:
+            _log.warning("snapshot_passed_over", wakes=point.batches, reason=str(missing))
+    return _restore_from(run, points[-1:], tracker)
+
+
+def _restore_from(run: OpenRun, points: Sequence[RestorePoint], tracker: Tracker | None) -> tuple[Core, Recomputation]:
+    """Restore the core from `points[0]`, the newest of the given points."""
+    point, core = points[0], build_replay_core(run.spec, run.files)
+    if tracker:
+        _backfill_tracker(run, points, tracker)
+    run.values.register_checksums({**run.started.given, **point.checksums})
+    try:
+        records = register_checksums(run.journal.records(point.since), run.values)
+        lineage = restore(core, records, point, run.started.code, [tracker] if tracker else [])
+        if unverified := core.choices.unverified:
+            note = TASK_RESAMPLED_NOTE if run.spec.task else "those that had ended run again"
+            _log.warning("trials_resampled", first=min(unverified), last=max(unverified), so=note)
+        if run.spec.task and (splits := find_changed_splits(core, run.local())):
+            _log.warning("data_changed", splits=", ".join(splits), so=DATA_CHANGED_NOTE)
+        needed = {ref for ref in find_live_refs(core) if is_restored(ref)}
+        run.shared.remove(set(run.shared.names()) - needed)  # drop a killed engine's unreferenced values
+        return core, lineage.plan(needed, run.values, find_idle_refs(core, run.values))
+    except RunFailed as failed:  # the previous engine was killed before it recorded the failure
+        end_journal(run.journal, Ended("failed", failed.reason, "", core.state.decisions))
+        raise
+
+
+def recompute(recomputation: Recomputation, executor: DirectExecutor, keep: Collection[Ref], cause: str) -> None:
+    """Recompute lost values on the workers, and release those outside `keep` afterwards. Raises RunFailed."""
+    if not recomputation.work_items:
+        return
+    because = f"they were lost with {cause}"
+    _log.info("recomputing_values", work_items=len(recomputation.work_items), because=because)
+    lost = sum(ref not in executor.values for ref in keep)
+    _log.info("values_are_made_again", values=lost, because=because)  # the same event by its first name
+    try:
+        recomputation.run(executor.values, executor.execute, keep, 2 * executor.spec.section.max_worker_count)
+    except WorkFailed as error:
+        reason = (
+            f"the run cannot continue: weights or other tensors were lost with {cause}, and recomputing them "
+            f"failed: {error}"
+        )
+        raise RunFailed(reason, traceback=error.failure.traceback) from error
+
+
+def recover_optimizer_state(run: OpenRun, executor: DirectExecutor, lost: Collection[Ref]) -> None:
+    """Recompute state that only a lost aggregator had, from the newest usable snapshot. Raises RunFailed."""
+    live, problem = {*map(Ref, run.shared.names()), *lost}, ""
+    for point in run.snapshots.points(run.journal):
+        try:
+            lineage = restore(
+                build_replay_core(run.spec, run.files), run.journal.records(point.since), point, run.started.code
+            )
+            return recompute(lineage.plan(lost, run.values), executor, live, "the aggregator")
+        except (ValueMissing, JournalDamaged) as error:
+            problem = problem or str(error)
+    raise RunFailed(
+        "the optimizer state was lost when the process that applies the updates (the aggregator) died, and cannot be "
+        f"recomputed: {problem.rstrip('.')}. Try `ripieno resume`; if that fails too, start a new run"
+    )
+
+
+def _backfill_tracker(run: OpenRun, points: Sequence[RestorePoint], tracker: Tracker) -> None:
+    """Send the tracker the events before `points[0]` that MLflow missed during an outage or an engine crash."""
+    recorded_s, until = tracker.recorded_s, points[0]
+    since = next(point for point in points if point.now_s <= recorded_s)
+    if since is until:
+        return
+    records = islice(run.journal.records(since.since), until.since - since.since)
+    try:
+        restore(build_replay_core(run.spec, run.files), records, since, run.started.code, [tracker])
+    except JournalDamaged:
+        tracker.note_missing(TRUNCATED_NOTE)
+
+
+def log_device_change(run: OpenRun, core: Core, device: str) -> None:
+    """Warn if the workers of a resumed run have another type of device than its previous ones."""
+    workers = [
+        worker for worker in core.state.placement.workers.values() if worker.role == WORKER and not run.spec.served
+    ]
+    before = {worker.labels.get(DEVICE, "cpu") for worker in workers} or {_get_first_device(run)}
+    unnamed = GPU in {*before, device} and "cpu" not in {*before, device}
+    if before != {device} and not unnamed:
+        _log.warning("other_device", before=", ".join(sorted(before)), now=device, so=DEVICE_CHANGED_NOTE)
+
+
+def _get_first_device(run: OpenRun) -> str:
+    fingerprint = run.started.fingerprint
+    return str(fingerprint.get("device", "cpu")) if isinstance(fingerprint, Mapping) else "cpu"
+
+
+def _log_changes(run: OpenRun, points: Sequence[RestorePoint]) -> None:
+    """Log changes to the machine, Ripieno or the task since the run started. Raises DecisionMismatch."""
+    original, current = run.started.code, get_code_version()
+    before, now = run.started.fingerprint, describe_this_machine(_get_first_device(run), run.spec)
+    if now != before and describe_this_machine(_get_first_device(run)) != before:  # earlier releases always asked torch
+        _log.warning("other_machine", before=before, now=now, so="results may differ by rounding")
+    if not {original.decides, (points[0].code or original).decides} <= {current.decides}:
+        require_same_decisions(run.spec, run.journal, points, original)
+    if original != current:
+        _log.warning("other_code", before=str(original), now=str(current), so=CODE_CHANGED_NOTE)
+    if not run.spec.task:
+        return
+    run.local()  # imports the task from its original location
+    if files := find_changed_sources(run.spec.task, run.started.sources):
+        _log.warning("task_changed", files=", ".join(files), so="the rest of the run uses the changed task code")

@@ -1,0 +1,169 @@
+"""Entry points that start or resume a run or a chain of runs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import chdir
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Protocol, TypeAlias
+
+from ripieno.orchestrator.engine.core.engine_interfaces import Observer
+from ripieno.orchestrator.engine.storage.private_working_directory import PrivateDirectory
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.runs.lifecycle import run_lifecycle
+from ripieno.orchestrator.runs.lifecycle.controller_heartbeat import send_heartbeats
+from ripieno.orchestrator.runs.lifecycle.existing_run_detection import has_started
+from ripieno.orchestrator.runs.lifecycle.external_program_launch import describe_command_members
+from ripieno.orchestrator.runs.lifecycle.multi_stage_run import resume_chain, run_chain
+from ripieno.orchestrator.runs.lifecycle.stop_signal import NeverStop, Stop, StopBeforeRestart
+from ripieno.orchestrator.runs.location.decision import choose_location
+from ripieno.orchestrator.runs.location.entry_points import STORED_RUN, Call
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.preflight.check_cluster_capacity import make_capacity_check, require_capacity
+from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, read_run
+from ripieno.orchestrator.runtime.environment.environment_activation import activate_environment
+from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.runtime.user_code.callback_api import Callback
+from ripieno.orchestrator.runtime.workers.python_hash_seed import ensure_hash_seed
+from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
+from ripieno.orchestrator.runtime.workers.worker_launch import make_ray_pool_opener
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
+from ripieno.orchestrator.tracking.mlflow_destination import export_on
+from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking
+
+Runner: TypeAlias = Callable[[Sequence[Observer], Stop], Outcome]
+"""A callable that executes a run with the given observers and stop signal."""
+
+
+class RunWrapper(Protocol):
+    """A wrapper that executes one run and displays its progress. Called once per stage of a chain."""
+
+    def __call__(self, spec: Spec, runner: Runner) -> Outcome: ...
+
+
+def run_unobserved(spec: Spec, runner: Runner) -> Outcome:
+    """Execute a run without observers or a stop signal."""
+    return runner((), NeverStop())
+
+
+def launch_run(
+    spec: Spec,
+    prestart: Prestart,
+    *,
+    name: str | None = None,
+    watch: RunWrapper = run_unobserved,
+    callbacks: Sequence[Callback] = (),
+) -> Outcome:
+    """Start a run or chain from a validated spec. `name` defaults to a new ID. Raises as `run_lifecycle.start`."""
+    prestart.begin(spec)
+    check_tracking(spec, "start", prestart.fork_server)
+    engine = _Launcher(prestart, watch, callbacks)
+    with export_on(prestart.address):
+        if spec.then:
+            return run_chain(spec, do=partial(engine.run_stage, spec), name=name, fork_server=prestart.fork_server)
+        return engine.start(spec, name)
+
+
+def resume_run(
+    run: RecordedRun, prestart: Prestart, *, watch: RunWrapper = run_unobserved, callbacks: Sequence[Callback] = ()
+) -> Outcome:
+    """Resume a run or chain with the resources in its spec. Return the stored outcome if it is already done.
+
+    Cluster capacity is checked again, because the cluster may have changed. May re-execute this process; see
+    `ensure_hash_seed`.
+
+    Raises:
+        NoPlace: The cluster cannot hold the run. See also `run_lifecycle.resume`.
+    """
+    if run.journal.is_first_release():
+        return _continue_first_release(run, prestart, watch)
+    ensure_hash_seed(run.started.hash_seed)
+    folder, before = run.files.path, load_outcome(run.files.path)
+    if before is None or before.outcome != "done":
+        state = run.files.state.absolute()
+        if private := PrivateDirectory.find(run.started.folder):  # a submitted run may resume without its controller
+            private.prepare()
+        activate_environment(run.spec, run.files.state, Path(run.started.folder))
+        prestart.begin(run.spec)
+        with chdir(run.started.folder if Path(run.started.folder).is_dir() else "."):  # tracking.uri may be relative
+            stored = run.spec.model_copy(update={"state": str(state)})
+            choose_location(Call(STORED_RUN), stored).warn()
+            check_tracking(stored, "resume", prestart.fork_server)
+    require_capacity(run.spec, prestart)
+    engine = _Launcher(prestart, watch, callbacks)
+    with export_on(prestart.address):
+        if run.spec.then:
+            return resume_chain(
+                folder, run.spec.resources, do=partial(engine.run_stage, run.spec), fork_server=prestart.fork_server
+            )
+        return engine.resume(run.spec, folder)
+
+
+def _read_started(files: RunFolder) -> RecordedRun | None:
+    return read_run(files.path) if has_started(files) else None
+
+
+def _continue_first_release(run: RecordedRun, prestart: Prestart, watch: RunWrapper) -> Outcome:
+    """Finish a run of release 06598dc as a new run, or resume that new run if it exists."""
+    from ripieno.orchestrator.runs.compat.first_release_resume import name_successor, plan_remainder
+
+    outcome = load_outcome(run.files.path)
+    if outcome is not None and outcome.outcome == "done":
+        return watch(run.spec, lambda observers, stop: outcome)
+    successor = RunFolder(run.files.path.with_name(name_successor(run.files.run)))
+    if (continued := _read_started(successor)) is not None:
+        spec = continued.spec.model_copy(update={"resources": run.spec.resources})
+        return resume_run(continued._replace(spec=spec), prestart, watch=watch)
+    return launch_run(
+        check(plan_remainder(run, _read_started), (), make_capacity_check(prestart), cluster=prestart),
+        prestart,
+        name=successor.run,
+        watch=watch,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class _Launcher:
+    """Starts and resumes single runs under a `RunWrapper`."""
+
+    prestart: Prestart
+    watch: RunWrapper
+    callbacks: Sequence[Callback] = ()
+    has_next_stage: bool = False
+
+    def run_stage(self, chain: Spec, spec: Spec, run: str, parent: str) -> Outcome:
+        """Start or resume one stage of a chain; given `chain`, it is a `StageRunner`."""
+        files = RunFolder(Path(spec.state).resolve() / run)
+        stage = replace(self, has_next_stage=run != list_stage_names(chain, parent)[-1])
+        return stage.resume(spec, files.path) if has_started(files) else stage.start(spec, run, parent)
+
+    def start(self, spec: Spec, name: str | None, parent: str = "") -> Outcome:
+        return self._run_observed(
+            spec, partial(run_lifecycle.start, spec, name=name, parent=parent, gpu=self.prestart.gpu)
+        )
+
+    def resume(self, spec: Spec, folder: Path) -> Outcome:
+        return self._run_observed(spec, partial(run_lifecycle.resume, folder, spec.resources))
+
+    def _run_observed(self, spec: Spec, execute: Callable[..., Outcome]) -> Outcome:
+        def run_engine(observers: Sequence[Observer], stop: Stop) -> Outcome:
+            heartbeats = send_heartbeats(spec, stop, has_next_stage=self.has_next_stage)
+            with heartbeats as (scaling, heartbeat, stop_signal, report_release):
+                if spec.command and not spec.schedule.requeue:
+                    stop_signal = guard = StopBeforeRestart(stop_signal)
+                    observers = [*observers, guard]
+                describe = partial(describe_command_members, stopped=stop_signal) if spec.runs_command else None
+                return execute(
+                    open_pool=make_ray_pool_opener(self.prestart, scaling, stop_signal, describe),
+                    observers=[*observers, *heartbeat],
+                    stop=stop_signal,
+                    callbacks=self.callbacks,
+                    report_release=report_release,
+                    fork_server=self.prestart.fork_server,
+                )
+
+        return self.watch(spec, run_engine)

@@ -1,0 +1,289 @@
+"""Replay of journal records through the core, to restore its state or to check its decisions."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from ripieno.orchestrator.engine.core import Core
+from ripieno.orchestrator.engine.core.engine_interfaces import Journal, Observer, Values
+from ripieno.orchestrator.engine.core.event_and_action_types import (
+    NO_ACTIONS,
+    Actions,
+    ClosedRound,
+    DecisionRecord,
+    EventBatch,
+    Row,
+)
+from ripieno.orchestrator.engine.journal.code_version import CodeVersion, get_code_version
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.journal.records import Ended, Kept, Record, Resumed, Snapshot, Started
+from ripieno.orchestrator.engine.journal.snapshots import RestorePoint, Snapshots, from_json
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import iter_unfinished_work
+from ripieno.orchestrator.errors import DecisionMismatch, JournalDamaged, RunFailed
+from ripieno.orchestrator.runs.compat.unjournaled_choices import (
+    adopt_recorded_hash,
+    has_unjournaled_configs,
+    load_stored_configs,
+    record_missing_choices,
+)
+from ripieno.orchestrator.runs.replay.lost_tensor_recomputation import Lineage
+from ripieno.orchestrator.runs.replay.stored_run_reader import read_replayable
+from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.spec import Spec
+
+
+def build_replay_core(spec: Spec, files: RunFolder) -> Core:
+    """Build a core for a stored run's journal."""
+    core = build_core(spec)
+    if has_unjournaled_configs(spec) and files.snapshots.is_dir():
+        points = Snapshots(files.snapshots).points(JournalReader(files.journal, files.run))
+        load_stored_configs(core, next(points))
+    return core
+
+
+def _handle_journaled(core: Core, batch: EventBatch) -> Actions:
+    actions = core.handle(batch)
+    record_missing_choices(core, batch)
+    return actions
+
+
+def _follow_decisions(core: Core, record: EventBatch | Ended) -> bool:
+    """Return True if the core's decisions so far are those that the record's hash covers."""
+    return record.decisions in ("", core.state.decisions) or adopt_recorded_hash(core, record)
+
+
+def drop_retried_failures(records: Iterable[Record], *, continuing: bool = False) -> Iterator[Record]:
+    """Yield the records, dropping each event batch that caused a failure from which the run was resumed.
+
+    The results in such a batch count as lost and are requested again. With `continuing`, a failure at the end of the
+    journal is treated the same way.
+    """
+    pending: list[Record] = []  # an event batch and the failure records after it
+    for record in records:
+        if isinstance(record, Ended) and record.outcome == "failed" and pending:
+            pending.append(record)
+            continue
+        yield from pending[1:] if isinstance(record, Resumed) and len(pending) > 1 else pending
+        pending = [record] if isinstance(record, EventBatch) else []
+        if not pending:
+            yield record
+    yield from pending[1:] if continuing and len(pending) > 1 else pending
+
+
+def replay_actions(
+    core: Core, records: Iterable[Record], code: CodeVersion, *, continuing: bool = False
+) -> Iterator[tuple[EventBatch, Actions]]:
+    """Yield each event batch that `drop_retried_failures` keeps, with the core's actions for it.
+
+    Args:
+        code: The code version that wrote the first record.
+
+    Raises:
+        RunFailed: At the point where the run failed.
+        DecisionMismatch: The decisions so far differ from those recorded with the next batch.
+    """
+    for record in drop_retried_failures(records, continuing=continuing):
+        if isinstance(record, Started | Resumed):
+            code = record.code
+        elif isinstance(record, EventBatch):
+            yield record, replay_batch(core, record, code)
+
+
+def replay_batch(core: Core, batch: EventBatch, code: CodeVersion) -> Actions:
+    """Pass one event batch, written by `code`, to the core and return its actions. Raises as `replay_actions`."""
+    if not _follow_decisions(core, batch):
+        raise DecisionMismatch(core.state.batches_handled, str(code), str(get_code_version()))
+    try:
+        return _handle_journaled(core, batch)
+    except RunFailed:
+        raise
+    except Exception as error:
+        if code.decides == get_code_version().decides:
+            raise  # same code, so this is a bug
+        raise DecisionMismatch(core.state.batches_handled, str(code), str(get_code_version())) from error
+
+
+def register_checksums(records: Iterable[Record], values: Values) -> Iterator[Record]:
+    """Yield the records unchanged, registering the checksums of stored values with `values`."""
+    for record in records:
+        if isinstance(record, Started):
+            values.register_checksums(record.given)
+        elif isinstance(record, Kept):
+            values.register_checksums(record.checksums)
+        yield record
+
+
+def restore(
+    core: Core, records: Iterable[Record], point: RestorePoint, code: CodeVersion, observers: Sequence[Observer] = ()
+) -> Lineage:
+    """Advance a new core to the end of the journal, or to just before the failure if the run failed.
+
+    Args:
+        records: The records after `point`.
+        code: The code version that started the run.
+        observers: Receive the replayed events.
+
+    Returns:
+        The lineage of values that may have been lost.
+
+    Raises:
+        RunFailed: The run failed without recording it.
+        DecisionMismatch: This code makes different decisions.
+    """
+    lineage = Lineage()
+    if point.state is not None:
+        load_snapshot(core, point)
+        lineage.record_work(iter_unfinished_work(core))
+    for batch, actions in replay_actions(core, records, point.code or code, continuing=True):
+        lineage.record_results(batch.events)
+        lineage.record_work(assignment.work for assignment in actions.submit)
+        for observer in observers:
+            observer.observe(batch, actions)
+    return lineage
+
+
+def replay_metric_rows(
+    spec: Spec, journal: Journal, points: Sequence[RestorePoint], code: CodeVersion
+) -> tuple[RestorePoint, Sequence[Row]]:
+    """Return the earliest point that the journal still covers, and the metric rows recorded after it.
+
+    Args:
+        points: Restore points, newest first.
+        code: The code version that started the run.
+
+    Raises:
+        JournalDamaged: The journal covers none of the points.
+        DecisionMismatch: This code makes different decisions.
+
+    Cost: one replay of the decisions.
+    """
+    earliest = points[-1]
+    core = build_core(spec)
+    if has_unjournaled_configs(spec):
+        load_stored_configs(core, points[0])
+    if earliest.state is not None:
+        load_snapshot(core, earliest)
+    try:
+        done = replay_actions(core, journal.records(earliest.since), earliest.code or code, continuing=True)
+        rows: list[Row] = []
+        with suppress(RunFailed):  # a failed run has the rows before its failure
+            for _, actions in done:
+                rows += actions.rows
+        return earliest, rows
+    except JournalDamaged:
+        if len(points) == 1:
+            raise
+    return replay_metric_rows(spec, journal, points[:-1], code)
+
+
+def require_same_decisions(spec: Spec, journal: Journal, points: Sequence[RestorePoint], code: CodeVersion) -> None:
+    """Check that this code reproduces the journal's decisions. Raises as `replay_metric_rows`."""
+    replay_metric_rows(spec, journal, points, code)
+
+
+def load_snapshot(core: Core, point: RestorePoint) -> None:
+    """Give a new core the state of a snapshot. Raises DecisionMismatch if other code wrote one that does not fit."""
+    try:
+        core.state, core.strategy.state = from_json(point.state, (core.state, core.strategy.state))
+    except Exception as error:
+        if point.code is None or point.code.decides == get_code_version().decides:
+            raise
+        raise DecisionMismatch(point.batches, str(point.code), str(get_code_version())) from error
+
+
+MISMATCH_FIX = "Use the Ripieno version that wrote the run. If this is that version, report this as an internal error"
+DECISIONS_DIFFER = (
+    "replaying the run's journal gave different decisions (such as which worker computes what) than the run "
+    f"recorded. {MISMATCH_FIX}"
+)
+
+
+class ReplayCheck:
+    """A replay of a whole journal, checked against the decision hashes and snapshots that it records.
+
+    Attributes:
+        differing: One sentence per event batch, snapshot or end record that does not match.
+        decisions: Number of decisions replayed.
+        codes: The code versions that wrote the journal, in order.
+        on_record: Called with every record except event batches, which go to the observers.
+    """
+
+    def __init__(
+        self,
+        core: Core,
+        observers: Sequence[Observer] = (),
+        recorded: Callable[[Record], None] = lambda record: None,
+    ) -> None:
+        self.core, self.lineage, self.observers, self.on_record = core, Lineage(), observers, recorded
+        self.batches = self.decisions = 0
+        self.differing: list[str] = []
+        self.codes: list[CodeVersion] = []
+        self.ended: Ended | None = None
+        self.failed: RunFailed | None = None
+
+    def run(self, records: Iterable[Record]) -> None:
+        """Replay up to the first event batch that does not match or that this code cannot handle."""
+        for record in drop_retried_failures(records):
+            if isinstance(record, Started | Resumed):
+                self.codes.append(record.code)
+            if isinstance(record, EventBatch):
+                self._check_batch(record)
+                if self.differing:
+                    return
+                continue
+            self.on_record(record)
+            if isinstance(record, Snapshot) and not 0 <= self.core.state.batches_handled - record.batches <= record.lag:
+                self.differing.append(
+                    f"the replay differs from the recorded run: it reached snapshot {record.file} at journal entry "
+                    f"{self.core.state.batches_handled} instead of {record.batches}. {MISMATCH_FIX}"
+                )
+            elif isinstance(record, Ended | Resumed):
+                self.ended = record if isinstance(record, Ended) else None
+        if self.ended is not None and not _follow_decisions(self.core, self.ended):
+            self.differing.append(DECISIONS_DIFFER)
+
+    def _check_batch(self, batch: EventBatch) -> None:
+        if not _follow_decisions(self.core, batch):
+            self.differing.append(f"journal entry {self.core.state.batches_handled}: {DECISIONS_DIFFER}")
+            return
+        try:
+            actions = _handle_journaled(self.core, batch)
+        except RunFailed as failed:
+            self.failed = failed
+            self._show(batch, NO_ACTIONS)
+            return
+        except Exception as error:  # the strategy got a result for work that this code would not have requested
+            self.differing.append(
+                f"journal entry {self.core.state.batches_handled}: "
+                f"this Ripieno version cannot process the entry ({error!r}). {MISMATCH_FIX}"
+            )
+            return
+        self.batches += 1
+        self.decisions += len(actions.decided)
+        self.lineage.record_results(batch.events)
+        self.lineage.record_work(assignment.work for assignment in actions.submit)
+        self._show(batch, actions)
+
+    def _show(self, batch: EventBatch, actions: Actions) -> None:
+        for observer in self.observers:
+            observer.observe(batch, actions)
+
+
+def replay_decisions(folder: Path) -> Iterator[DecisionRecord | ClosedRound]:
+    """Yield decisions and closed rounds in order, up to the journal's end or the failure. The run may be live.
+
+    Raises JournalDamaged or DecisionMismatch.
+    Cost: 30 µs per result, plus repeating each decision.
+    """
+    run = read_replayable(folder)
+    try:
+        for _, actions in replay_actions(
+            build_replay_core(run.spec, run.files), run.journal.records(), run.started.code
+        ):
+            yield from actions.decided
+            yield from actions.closed
+    except RunFailed:
+        return

@@ -1,0 +1,163 @@
+"""Recovery of a run from its backup in storage, after the local disk was lost."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory, mkdtemp
+
+import msgspec
+import structlog
+
+from ripieno.orchestrator.engine.journal.backup import JournalBackup, read_backup_record
+from ripieno.orchestrator.engine.journal.lock import JournalLock
+from ripieno.orchestrator.engine.storage.file_store import Storage, retry_storage
+from ripieno.orchestrator.engine.storage.folder_mirror import FolderMirror
+from ripieno.orchestrator.engine.storage.run_folder import AUTOSAVE_PART, LEASES, PARTS, RunFolder
+from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, sync_folder, write_durably
+from ripieno.orchestrator.engine.storage.storage_lease import StorageLease
+from ripieno.orchestrator.engine.storage.uris import is_object_store, join_uri, redact_credentials
+from ripieno.orchestrator.errors import BadInput, CopyConflict, JournalDamaged, RunExists
+from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, Resubmission, read_run
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
+
+RUN_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
+
+_log = structlog.get_logger()
+
+
+class NameInvalid(BadInput):
+    """A string is not a valid run name."""
+
+    def __init__(self, run: str) -> None:
+        super().__init__(run)
+        self.run = run
+
+    def __str__(self) -> str:
+        return (
+            f"{self.run!r} is not a run name: use letters, digits, '.', '_' and '-', and start with a letter or digit"
+        )
+
+
+@private_files()
+def fetch_run(storage: str, run: str, state: Path, *, whole: bool = True) -> tuple[str, ...]:
+    """Recreate a run folder from its newest backup, so that it can be resumed or replayed.
+
+    Work done after the backup is lost and will be recomputed. The folder appears atomically.
+
+    Args:
+        storage: The `storage` URI of the run's spec.
+        whole: Also restore the missing stages of a chain, and a command's checkpoints, which its nodes download.
+
+    Returns:
+        One sentence for each backup file that could not be recovered.
+
+    Raises:
+        RunExists: The state folder already has the run.
+        JournalDamaged: The storage has no backup of it.
+        StorageInvalid: `storage` is not a valid URI.
+        NameInvalid: `run` is not a valid name.
+    """
+    if not RUN_NAME.fullmatch(run):
+        raise NameInvalid(run)
+    folder = state.resolve() / run
+    if folder.exists():
+        raise RunExists(run, str(folder))
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with TemporaryDirectory(prefix=".restoring-", dir=folder.parent) as temporary:
+        files = RunFolder(Path(temporary) / run)
+        journal, source = _open_journal_backup(storage, files), Storage(join_uri(storage, run))
+        skipped = {"journal", LEASES, AUTOSAVE_PART, *(() if is_object_store(storage) else PARTS)}
+        names = source.list_sizes()  # before the journal, which must not be older than the outcome
+        if lost := journal.restore():
+            skipped.add(files.outcome.name)
+        spec = read_run(files.path).spec
+        if spec.runs_command and not whole:
+            skipped.add(files.checkpoints.name)
+        FolderMirror(files.path, source).download(name for name in names if name.partition("/")[0] not in skipped)
+        write_durably(files.spec, [spec.model_dump_json(indent=2).encode(), b"\n"])
+        write_durably(files.backup, [b"{}"])
+        for stage in _list_stages(spec, run) if whole else ():
+            if not (state / stage).exists() and has_backup(storage, stage):
+                lost += fetch_run(storage, stage, state)
+        files.path.rename(folder)
+    sync_folder(folder.parent)
+    return lost
+
+
+def has_backup(storage: str, run: str) -> bool:
+    """Return whether the storage has a run of this name. Raises StorageUnavailable."""
+    return retry_storage(storage, lambda: _open_journal_backup(storage, RunFolder(Path(run))).exists())
+
+
+@private_files()
+def restore_if_newer(spec: Spec, run: str, spec_folder: Path) -> None:
+    """Restore a run or chain from the spec's storage, unless the state folder has all that the backup has.
+
+    If the run's working directory is not on this machine, the current one and `spec_folder` take its place.
+
+    Raises:
+        JournalHeld: Another job is executing the run.
+        StorageUnavailable: The storage failed.
+    """
+    assert spec.storage is not None
+    state = Path(spec.state).resolve()
+    for name in (run, *_list_stages(spec, run)):
+        retry_storage(spec.storage, partial(_restore_folder, spec.storage, RunFolder(state / name)))
+    files = RunFolder(state / run)
+    if (stored := _read_if_started(files)) is None or not _is_in_storage(stored, spec.storage):
+        return
+    if stored.spec.storage != spec.storage or not Path(stored.started.folder).is_dir():
+        moved = Resubmission(str(Path.cwd()), str(spec_folder), spec.environment.model_dump(mode="json"), spec.storage)
+        write_durably(files.resubmission, [msgspec.json.encode(moved)])
+
+
+def _restore_folder(storage: str, files: RunFolder) -> None:
+    backup = _open_journal_backup(storage, files)
+    if files.path.exists():
+        if (stored := _read_if_started(files)) is None or not _is_in_storage(stored, storage):
+            return  # not a copy of that run; starting or resuming it reports this
+        with suppress(CopyConflict):
+            backup.require_current()
+            return
+    elif not backup.exists():
+        return
+    with ExitStack() as held:
+        held.callback(StorageLease(Storage(join_uri(storage, files.run, LEASES)), files.run).release)
+        if files.path.exists():
+            held.callback(JournalLock(files.journal).release)
+            moved = files.path.rename(Path(mkdtemp(prefix=".superseded-", dir=files.state), files.run))
+            _log.warning("run_superseded", run=files.run, folder=str(moved))
+        for sentence in fetch_run(storage, files.run, files.state, whole=False):
+            _log.warning("backup_damaged", run=files.run, reason=sentence)
+    _log.info("run_restored", run=files.run, storage=redact_credentials(storage))
+
+
+def _is_in_storage(run: RecordedRun, storage: str) -> bool:
+    """Compare the locations without credentials and options, such as the endpoint, which differ between clusters."""
+    return (
+        len({redact_credentials(uri).partition("?")[0].rstrip("/") for uri in (run.spec.storage or "", storage)}) == 1
+    )
+
+
+def _read_if_started(files: RunFolder) -> RecordedRun | None:
+    with suppress(JournalDamaged):
+        return read_run(files.path)
+    return None
+
+
+def _list_stages(spec: Spec, run: str) -> Sequence[str]:
+    return list_stage_names(spec, run) if spec.then else ()
+
+
+def _open_journal_backup(storage: str, files: RunFolder) -> JournalBackup:
+    return JournalBackup(
+        Storage(join_uri(storage, files.run, "journal")),
+        files.journal,
+        files.snapshots,
+        read_backup_record(files).fence,
+    )

@@ -1,0 +1,146 @@
+"""Bundles: a run packed into one file, without secrets, so that someone else can inspect and replay it."""
+
+from __future__ import annotations
+
+import tarfile
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from importlib.metadata import distributions
+from pathlib import Path
+from shutil import copystat
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from ripieno._shared.code_importer import SourceFiles
+from ripieno.orchestrator.engine.core.event_and_action_types import Event, EventBatch, Failure, Result
+from ripieno.orchestrator.engine.journal.file_journal import FileJournal
+from ripieno.orchestrator.engine.journal.records import Ended, Record, Started
+from ripieno.orchestrator.engine.storage.code_copies import find_latest_version
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.uris import redact_credentials, redact_spec
+from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, list_stage_folders, read_replayable
+from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome, save_outcome
+
+SUFFIX = ".tar.gz"
+CODE = "code"
+VERSIONS = "versions.txt"
+
+
+class NotABundle(BadInput):
+    """A file was not written by `write_bundle`."""
+
+    def __init__(self, file: str, reason: str) -> None:
+        super().__init__(file, reason)
+        self.file, self.reason = file, reason
+
+    def __str__(self) -> str:
+        return f"{self.file} is not a run bundle: {self.reason}. Create one with `ripieno bundle RUN`."
+
+
+def is_bundle(run: str) -> bool:
+    """Return whether a run argument is the path of a bundle."""
+    return run.endswith(SUFFIX)
+
+
+def write_bundle(folder: Path, target: Path, logs: Iterable[Path] = ()) -> Sequence[str]:
+    """Write a run, or a chain with its stages, to the archive `target`. Return the names of the files in it.
+
+    The bundle has journals, specs, outcomes, the newest snapshots, logs (including the extra `logs`), package versions
+    and the user modules that the task imports. It has no data or models, and credentials are removed from URIs. Raises
+    JournalDamaged.
+    """
+    folder = folder.resolve()
+    with TemporaryDirectory() as temporary:
+        top = Path(temporary)
+        for part in dict.fromkeys([folder, *list_stage_folders(folder)]):
+            run = read_replayable(part)
+            _copy_run(run, RunFolder(top / part.name))
+            _copy_code(run, top / CODE)
+        for log in logs:
+            _copy_text(log, top / folder.name / log.name)
+        packages = sorted(f"{package.name}=={package.version}" for package in distributions())
+        (top / VERSIONS).write_text("\n".join([*dict.fromkeys(packages), ""]), encoding="utf-8")
+        with tarfile.open(target, "w:gz") as archive:
+            for entry in [top / folder.name, *sorted(top.iterdir())]:  # the first entry identifies the run
+                if entry.name not in archive.getnames():
+                    archive.add(entry, entry.name)
+            return [member.name for member in archive.getmembers() if member.isfile()]
+
+
+def open_bundle(file: Path, into: Path) -> Path:
+    """Extract a bundle into an empty folder and return the folder of its run. Raises NotABundle."""
+    try:
+        with tarfile.open(file) as archive:
+            first = archive.next()
+            archive.extractall(into, filter="data")  # rejects paths outside the folder
+    except (tarfile.TarError, OSError, EOFError) as error:
+        raise NotABundle(str(file), str(error)) from None
+    if first is None or not RunFolder(into / first.name).journal.is_dir():
+        raise NotABundle(str(file), "the archive's first entry is not a run folder")
+    return into / first.name
+
+
+def _copy_run(run: RecordedRun, target: RunFolder) -> None:
+    journal = FileJournal(target.journal, target.run)
+    try:
+        for record in run.journal.records():
+            journal.append(_sanitize_record(record))
+    finally:
+        journal.close()
+    (target.journal / "lock").unlink()
+    _copy_text(run.files.spec, target.spec)
+    for log in run.files.path.glob("*.log"):
+        _copy_text(log, target.path / log.name)
+    for snapshot in sorted(run.files.snapshots.glob("*.json"))[-1:]:
+        target.snapshots.mkdir()
+        _copy_text(snapshot, target.snapshots / snapshot.name)
+    if (outcome := load_outcome(run.files.path)) is not None:
+        reason = redact_credentials(outcome.reason)
+        save_outcome(
+            replace(outcome, folder=target.path, reason=reason, model_file=None, tracking_uri="", mlflow_run_id="")
+        )
+
+
+def _sanitize_record(record: Record) -> Record:
+    """Remove secrets from a record and point its paths at the bundled code."""
+    match record:
+        case Started(spec=spec):
+            shared: Any = redact_spec(spec)
+            match spec:
+                case {"search": {"inherited_trials": trials}}:
+                    shared["search"]["inherited_trials"] = trials
+            return record._replace(spec={**shared, "storage": None}, folder=f"../{CODE}", paths=(f"../{CODE}",))
+        case EventBatch(events=events):
+            return record._replace(events=tuple(_strip_secrets(event) for event in events))
+        case Ended(reason=reason):
+            return record._replace(reason=redact_credentials(reason), models={})
+    return record
+
+
+def _strip_secrets(event: Event) -> Event:
+    if not isinstance(event, Result) or event.failure is None:
+        return event
+    cause, message, traceback = event.failure
+    return event._replace(failure=Failure(cause, redact_credentials(message), redact_credentials(traceback)))
+
+
+def _copy_code(run: RecordedRun, target: Path) -> None:
+    """Copy the task's source files from the run's own copy, or else from the project if they still exist."""
+    target.mkdir(exist_ok=True)
+    version = find_latest_version(run.files.code)
+    kept = None if version is None else SourceFiles(version)
+    for name, _ in run.started.sources:
+        for file in (Path(path) / name for path in run.started.paths):
+            source = None if kept is None else kept.read(str(file))
+            if source is not None or file.is_file():
+                text = (file.read_bytes() if source is None else source).decode(errors="replace")
+                (target / name).parent.mkdir(parents=True, exist_ok=True)
+                (target / name).write_text(redact_credentials(text), encoding="utf-8")
+                break
+
+
+def _copy_text(file: Path, target: Path) -> None:
+    if file.exists():
+        target.write_text(redact_credentials(file.read_text(encoding="utf-8", errors="replace")), encoding="utf-8")
+        copystat(file, target)

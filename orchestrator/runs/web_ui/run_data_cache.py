@@ -1,0 +1,184 @@
+"""The web UI's data source: the state folder, and its controller if there is one.
+
+Runs are cached and reread only when they change. All viewers of a run share one follower of its journal.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from threading import Lock
+from typing import TYPE_CHECKING, TypeVar
+
+from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.journal.stored_statistics import decode_statistics
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.run_lookup import get_start_time_s
+from ripieno.orchestrator.runs.client.credentials_file import (
+    ControllerUnreachable,
+    find_access_file,
+    get_local_access_file,
+)
+from ripieno.orchestrator.runs.client.errors import NotSubmitted, Refused
+from ripieno.orchestrator.runs.client.web_ui_calls import UiClient
+from ripieno.orchestrator.runs.html_report.chart_data import History
+from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import load_run_tables
+from ripieno.orchestrator.runs.replay.federated_site_status import SiteTracker
+from ripieno.orchestrator.runs.replay.live_journal_reader import JournalFollower
+from ripieno.orchestrator.runs.replay.run_status import Run, read_status_or_damage
+from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+from ripieno.orchestrator.runs.statistics.run_statistics import Summary
+from ripieno.orchestrator.runs.terminal import WorkerStatus
+from ripieno.orchestrator.runs.terminal.progress_statistics import Frame, ProgressTracker
+from ripieno.orchestrator.runs.verb_registry import get_verb
+from ripieno.orchestrator.runs.web_ui.client_statistics import ClientTracker
+from ripieno.orchestrator.runs.web_ui.page_url import NoSuchPage
+from ripieno.orchestrator.runs.web_ui.run_index import RunIndex, RunRecord, combine_records
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+T = TypeVar("T")
+
+READ_S = 0.2
+"""Maximum time spent reading before a page shows what it has."""
+
+UNREACHABLE_MESSAGE = "The controller is unreachable. Runs in progress are not affected."
+
+MAX_FOLLOWERS = 32
+"""Maximum number of cached followers, a few megabytes each. An evicted run is read again."""
+
+
+class Source:
+    """Thread-safe access to the runs and the controller.
+
+    Attributes:
+        describe_run: Function that returns the output of `ripieno show` for a run's folder.
+        is_remote: True if the controller's files are on another machine, so that it must render the pages.
+    """
+
+    def __init__(self, state: Path, describe_run: Callable[[Path], str]) -> None:
+        self.state, self.describe_run = state, describe_run
+        self.client, self.followers, self._index = UiClient(state), Followers(), RunIndex(state)
+        self._access = find_access_file(state)
+        self.is_remote = self._access != get_local_access_file(state)
+
+    def ask(self, request: Callable[[UiClient], T]) -> tuple[T | None, str]:
+        """Return the controller's answer and "", or None and any problem. An unknown run is no problem."""
+        if not self._access.exists():  # nothing was ever submitted
+            return None, ""
+        try:
+            return request(self.client), ""
+        except NotSubmitted:
+            return None, ""
+        except Refused as refusal:
+            return None, str(refusal)
+        except ControllerUnreachable:
+            return None, UNREACHABLE_MESSAGE
+
+    def list_runs(self) -> tuple[Sequence[RunRecord], bool, str]:
+        """Return the runs read so far, whether these are all, and any problem with the controller."""
+        is_synced, problem = self.ask(lambda client: self._index.read_queue(client, READ_S / 4))
+        if problem:
+            self._index.forget_started()
+        is_read = self._index.read_folders(READ_S)
+        return self._index.list_records(), is_read and is_synced is not False, problem
+
+    def find_run(self, name: str) -> tuple[RunRecord, str]:
+        """Return the run with this full name, and any problem with the controller. Raises NoSuchPage."""
+        is_name = name not in ("", ".", "..") and "/" not in name and "\0" not in name
+        stored = read_status_or_damage(self.state / name) if is_name and get_start_time_s(self.state / name) else None
+        queued, problem = self.ask(lambda client: client.find_run(name))
+        if stored is None and queued is None:
+            raise NoSuchPage(f"Run {name!r} was not found. {problem}".rstrip())
+        return combine_records(name, stored, queued), problem
+
+
+class RunObserver:
+    """An `Observer` that accumulates a run's chart data, progress, and statistics of workers and clients."""
+
+    def __init__(self, progress: ProgressTracker, site_tracker: SiteTracker, *, has_clients: bool = False) -> None:
+        self.summary, self.clients, self._has_clients = Summary(), ClientTracker(), has_clients
+        self.history, self.sites = History(), site_tracker
+        self._progress, self._read_s = progress, time.monotonic()
+
+    @staticmethod
+    def load(stored: Mapping[str, str]) -> RunObserver:
+        """Restore the observer of a `train` run from a snapshot's statistics. Raises KeyError."""
+        observer = RunObserver(decode_statistics(stored, ProgressTracker), SiteTracker(()))
+        observer.history, observer.summary = decode_statistics(stored, History), decode_statistics(stored, Summary)
+        return observer
+
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
+        self.history.observe(batch, actions)
+        self.summary.observe(batch, actions)
+        self.sites.observe(batch)
+        if self._has_clients:
+            self.clients.observe(actions)
+        self._progress.add(batch, actions)
+        self._read_s = time.monotonic()
+
+    def frame(self) -> Frame:
+        """Return the current progress of a running run whose journal has been read to the end."""
+        return self._progress.frame(self.history.elapsed_s + time.monotonic() - self._read_s)
+
+    def list_workers(self) -> Sequence[WorkerStatus]:
+        return self._progress.list_workers(self.history.elapsed_s + time.monotonic() - self._read_s)
+
+
+class SharedFollower:
+    """A thread-safe follower of one run. With `skips`, its observer misses what came before the newest snapshot."""
+
+    def __init__(self, folder: Path, skips: bool) -> None:
+        run = read_run(folder)
+        goal, serve = get_verb(run.spec).goal(run.spec), run.spec.served
+        self.spec, sites = run.spec, serve.sites if serve else ()
+
+        def observe() -> RunObserver:
+            return RunObserver(ProgressTracker(goal), SiteTracker(sites), has_clients=run.spec.verb == "federate")
+
+        self._follower = JournalFollower(run, observe, (lambda _: observe()) if skips else RunObserver.load)
+        self._lock = Lock()
+        self._tables: tuple[object, Mapping[str, pa.Table]] = None, {}  # with their version
+
+    def read_more(self, for_s: float) -> bool:
+        """Read more of the journal; see `JournalFollower.read_new_records`."""
+        with self._lock:
+            return self._follower.read_new_records(for_s)
+
+    def load_tables(self, run: Run) -> Mapping[str, pa.Table]:
+        """Return the run's tables so far. They are read again only after a change."""
+        with self._lock:
+            version: object = self._follower.position
+            with suppress(OSError):
+                status = RunFolder(run.folder).trial_log.stat()
+                version = status.st_mtime_ns, status.st_size
+            if self._tables[0] != version:
+                self._tables = version, load_run_tables(run)
+            return self._tables[1]
+
+    def read_state(self, read: Callable[[RunObserver], T]) -> T:
+        """Call `read` with the accumulated state, while holding the lock."""
+        with self._lock:
+            return read(self._follower.observer)
+
+
+class Followers:
+    """A thread-safe LRU cache of the followers of one state folder."""
+
+    def __init__(self) -> None:
+        self._lock, self._followed = Lock(), OrderedDict[tuple[Path, bool, bytes], SharedFollower]()
+
+    def get(self, folder: Path, *, skips: bool = False) -> SharedFollower:
+        """Return the follower of a run. Raises JournalDamaged if its journal cannot be read."""
+        run = folder, skips, JournalReader(RunFolder(folder).journal).read_journal_id()  # names are reused
+        with self._lock:
+            followed = self._followed.pop(run, None) or SharedFollower(folder, skips)
+            self._followed[run] = followed
+            while len(self._followed) > MAX_FOLLOWERS:
+                self._followed.popitem(last=False)
+            return followed

@@ -1,0 +1,91 @@
+"""The one reader of a search's trials, whether it runs, was stopped or killed, has failed or has finished."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.trial_log import TrialUpdate, read_trial_log
+from ripieno.orchestrator.runtime.models.trial_table_rows import TRIALS, TrialRow, build_trial_table
+from ripieno.orchestrator.runtime.summary.model_hash_verification import read_end_record
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+
+@dataclass
+class StoredTrials:
+    """A search's trials. They are read on first use, and do not change afterwards.
+
+    Its properties raise OSError, ValueError, JournalDamaged or DecisionMismatch.
+
+    Attributes:
+        is_partial: The search has not finished.
+        has_results: It has finished or failed, and has written its result files.
+    """
+
+    files: RunFolder
+    is_partial: bool
+    has_results: bool
+
+    @cached_property
+    def table(self) -> pa.Table:
+        """One row per trial; see `build_trial_table`."""
+        import pyarrow as pa
+
+        if self.has_results:
+            with pa.OSFile(str(self.files.results / TRIALS)) as file:
+                return pa.ipc.open_file(file).read_all()
+        decode = msgspec.msgpack.Decoder(list[tuple[float, float]]).decode
+        curves = (decode(self.log.points[row.trial]) for row in self.rows)
+        return build_trial_table(self.rows, curves).replace_schema_metadata(self.log.metadata)
+
+    @cached_property
+    def rows(self) -> list[TrialRow]:
+        """The trials in order, without their learning curves. This is much faster than `table`."""
+        log = self.log
+        decode = msgspec.msgpack.Decoder(TrialRow).decode
+        rows = {number: decode(log.rows[number]) for number in sorted(log.rows)}
+        for rank, number in enumerate(log.ranking, start=1):
+            rows[number] = replace(rows[number], rank=rank)
+        for number in log.front:
+            rows[number] = replace(rows[number], on_front=True)
+        return [*rows.values()]
+
+    @cached_property
+    def log(self) -> TrialUpdate:
+        """The published trials. A bundle and the run of an earlier release have none, so their journal is replayed."""
+        if (published := read_trial_log(self.files.trial_log)) is not None:
+            return published
+        from ripieno.orchestrator.runs.replay.trial_log_recovery import recover_trial_log
+
+        return recover_trial_log(self.files)
+
+
+def read_stored_trials(files: RunFolder) -> StoredTrials:
+    """Open the trials of a search, without importing or unpickling any of its code. Raises JournalDamaged."""
+    has_table = (files.results / TRIALS).is_file()
+    if not files.journal.is_dir():  # downloaded from MLflow
+        return StoredTrials(files, is_partial=not has_table, has_results=has_table)
+    ended = read_end_record(files)
+    is_done = ended is not None and ended.outcome == "done"
+    return StoredTrials(files, is_partial=not is_done, has_results=has_table and ended is not None)
+
+
+def read_search_spec(files: RunFolder) -> Spec:
+    """Read a run's spec. A searcher that is not installed here is left out. Raises OSError or ValueError."""
+    stored = json.loads(files.spec.read_bytes())
+    try:
+        return parse_stored(stored)
+    except ValueError:
+        match stored:
+            case {"search": {"method": _, **others}}:
+                return parse_stored({**stored, "search": others})
+        raise

@@ -1,0 +1,46 @@
+"""Loading of a model file into the module that its task builds."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from msgspec.structs import replace
+from torch import nn
+
+from ripieno._shared.run_logging import mute_logging
+from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
+from ripieno.trainers import Task, Tensors, build_model, load_task
+from ripieno.trainers.tasks.previous_stage_outputs import Previous
+from ripieno.trainers.weights.model_description import read_description
+from ripieno.trainers.weights.model_file import load_model
+
+
+def open_previous(files: Mapping[str, Tensors], device: torch.device) -> Previous:
+    """Return the `Task.previous` for the bytes of a model file and a table."""
+
+    def load(file: Path) -> nn.Module:
+        description = read_description(file)
+        return load_trained_model(description.task, description.arguments or {}, file, ())[1]
+
+    return Previous(files, load, device)
+
+
+def load_trained_model(
+    task: str, arguments: Mapping[str, Any], weights: Path, paths: Sequence[str], *, for_export: bool = False
+) -> tuple[Task, nn.Module]:
+    """Return the task and its model, on the CPU in evaluation mode.
+
+    `arguments` go to `Task.model`, and `paths` are import folders. Only `for_export` does the task need the model's
+    tokenizer or processor.
+    """
+    add_import_paths(*paths)
+    with mute_logging():
+        loaded, description = load_task(task), read_description(weights)
+        loaded._restore(description.labels, replace(description.interface, tokenizer={}, processor={}))
+        model = load_model(build_model(loaded, arguments), weights).eval()
+        if for_export:
+            loaded._restore(description.labels, description.interface)
+        return loaded, model

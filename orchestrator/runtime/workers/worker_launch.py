@@ -1,0 +1,285 @@
+"""Launching of a run's worker processes, and the pool that they connect to."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from ipaddress import ip_address
+from math import inf
+from pathlib import Path
+from typing import Protocol, TypeAlias
+from zipfile import ZIP_STORED
+
+import structlog
+
+from ripieno._shared.code_importer import get_active_copy, get_active_files
+from ripieno.cluster.launchers import (
+    RESTARTS,
+    ClusterError,
+    Launcher,
+    Member,
+    RayLauncher,
+    ResourceRequest,
+    get_node_host,
+    has_other_hosts,
+)
+from ripieno.cluster.launchers.granted_ray_launcher import GrantedRayLauncher
+from ripieno.cluster.launchers.node_grant import get_grant_channel
+from ripieno.cluster.shared_memory import SharedFolder
+from ripieno.cluster.worker_connections import SessionCredentials
+from ripieno.cluster.zip_archives import FileContent, read_member, zip_files
+from ripieno.orchestrator.engine.core.engine_interfaces import Pool
+from ripieno.orchestrator.engine.core.event_and_action_types import AGGREGATOR, WORKER
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.storage.private_working_directory import ARCHIVE, PrivateDirectory
+from ripieno.orchestrator.engine.storage.run_folder import SCRIPT_TASKS
+from ripieno.orchestrator.engine.storage.user_code_archive import FolderTooLarge, pack_folder
+from ripieno.orchestrator.engine.worker_pools.federated_result_checks import Inspect
+from ripieno.orchestrator.engine.worker_pools.latency_models import Pareto
+from ripieno.orchestrator.engine.worker_pools.remote_pool import RemotePool
+from ripieno.orchestrator.errors import NoPlace
+from ripieno.orchestrator.runtime.workers.aggregator_process import ENTRY as AGGREGATOR_ENTRY
+from ripieno.orchestrator.runtime.workers.federated_server_settings import build_site_settings, describe_listen_error
+from ripieno.orchestrator.runtime.workers.output_capture import get_output_environment
+from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart, build_worker_environment, select_fork_server
+from ripieno.orchestrator.runtime.workers.remote_rank_launcher import ENTRY as FURTHER
+from ripieno.orchestrator.runtime.workers.resource_reservations import (
+    NODES_VARIABLE,
+    assign_memory_accounts,
+    count_worker_hosts,
+    get_aggregator_resources,
+    get_wait_limit_s,
+    get_worker_resources,
+)
+from ripieno.orchestrator.runtime.workers.start_report import start_reporter
+from ripieno.orchestrator.runtime.workers.worker_main_loop import ENTRY, WorkerSettings
+from ripieno.orchestrator.runtime.workers.worker_process_setup import GPU, TaskSettings
+from ripieno.orchestrator.runtime.workers.worker_scaling import MemberSelection, Scaling, request_workers
+from ripieno.orchestrator.search.trials import search_trial_worker
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
+
+log = structlog.get_logger(__name__)
+
+UPLOAD_S = 60.0
+"""Time for uploading the last checkpoints of a searched command that was stopped."""
+
+DescribeMembers: TypeAlias = Callable[[Started, Spec, SessionCredentials], Iterable[Member]]
+"""A replacement for `describe_members`."""
+
+
+class OpenPool(Protocol):
+    """A callable that starts a run's workers. They exchange tensors with the engine through the folder `values`."""
+
+    def __call__(self, started: Started, spec: Spec, values: SharedFolder) -> Pool: ...
+
+
+def make_ray_pool_opener(
+    prestart: Prestart,
+    scaling: Scaling = request_workers,
+    stopped: Callable[[], bool] = lambda: False,
+    describe: DescribeMembers | None = None,
+) -> OpenPool:
+    """Return an `OpenPool` that runs workers as Ray actors, on a cluster or on a local Ray.
+
+    `stopped` ends the wait for capacity. Capacity assigned by a controller is awaited without a timeout. Opening the
+    pool raises NoPlace if the cluster is unreachable or stays full, or if a node cannot connect to the engine.
+    """
+
+    def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
+        def should_wait(waited_s: float) -> bool:
+            return not stopped() and (waited_s < get_wait_limit_s(spec) or NODES_VARIABLE in os.environ)
+
+        granted = None
+        try:
+            prestart.wait()
+            host = find_own_host(prestart.address)
+            # On another host, a controller's fork server would first import torch and MLflow, which take seconds.
+            is_remote_command = spec.command and host and prestart.address and has_other_hosts(prestart.address)
+            existing = None if is_remote_command else prestart.fork_server
+            fork_server = select_fork_server(existing, spec, started.hash_seed)
+            code = pack_code(started.folder, started.paths) if host else {}
+            options = prestart.address, fork_server, code, should_wait, spec.resources.placement
+            if (channel := get_grant_channel()) is not None:
+                granted = GrantedRayLauncher(channel, *options, start_limit_s=spec.times.patience_s)
+            launcher = granted or RayLauncher(*options)
+            return open_remote_pool(started, spec, values, launcher, host=host, scaling=scaling, describe=describe)
+        except ClusterError as error:  # the run can still be resumed
+            if granted is not None and granted.cut_off_nodes:
+                start_reporter.report_failure(str(error).rstrip("."), granted.cut_off_nodes)
+            raise NoPlace(f"{error} Then continue with `ripieno resume {started.run}`.") from error
+
+    return open_pool
+
+
+def open_remote_pool(
+    started: Started,
+    spec: Spec,
+    values: SharedFolder,
+    launcher: Launcher,
+    *,
+    host: str = "",
+    scaling: Scaling = request_workers,
+    describe: DescribeMembers | None = None,
+) -> RemotePool:
+    """Open a pool and start the run's workers without waiting for them. See `RemotePool` for `host`.
+
+    Raises:
+        ClusterError: The workers cannot be launched.
+        NoPlace: The server for sites cannot listen.
+    """
+    sites = build_site_settings(spec, started.run, started.paths)
+    try:
+        pool = RemotePool(
+            started.run,
+            values.path,
+            heartbeat_s=spec.times.heartbeat_s,
+            hard_deadline_s=spec.times.hard_deadline_s,
+            host=host,
+            sites=sites,
+            inspect=_make_site_validator(spec, values),
+            launcher=launcher,
+            audit_every=spec.train.audit_every if spec.train else None,
+        )
+    except OSError as error:
+        if sites is None:
+            raise
+        raise NoPlace(describe_listen_error(str(sites.address), error)) from error  # the run can still be resumed
+    pool.memory.ends_run = not (spec.search or spec.compress or spec.command)
+    if sites is not None:
+        log.info("sites_awaited", address=pool.sites_at, sites=sorted(sites.names))
+    try:
+        output = get_output_environment(host)
+        nccl = {name: value for name, value in os.environ.items() if name.startswith(("NCCL_", "TORCH_NCCL_"))}
+        members = (
+            replace(member, environment={**member.environment, **output}, engine=pool.endpoint.address, defaults=nccl)
+            for member in assign_memory_accounts(spec, (describe or describe_members)(started, spec, pool.endpoint))
+        )
+        scaling(started, spec, MemberSelection(spec, pool, launcher, members).resize, pool)
+    except BaseException:
+        pool.close()
+        raise
+    return pool
+
+
+def _make_site_validator(spec: Spec, values: SharedFolder) -> Inspect:
+    if not spec.served:
+        return lambda work, result: ""
+    from ripieno.orchestrator.runtime.workers.federated_result_validation import make_result_validator  # imports torch
+
+    return make_result_validator(values)
+
+
+def pack_code(working_folder: str, paths: Sequence[str]) -> Mapping[str, bytes | str]:
+    """Pack the run's top-level code folders for nodes that cannot access them. A failure is stored as its message."""
+    folders = sorted({folder for folder in (working_folder, *paths) if Path(folder).is_dir()})
+    tasks = [folder for folder in folders if Path(folder).parent.name == SCRIPT_TASKS]  # packages omit state folders
+    separate = [
+        folder
+        for folder in folders
+        if folder not in tasks and not any(Path(folder).is_relative_to(other) for other in folders if other != folder)
+    ]
+    found: dict[str, bytes | str] = {}
+    for folder in (*separate, *tasks):
+        try:
+            private = None if folder in tasks else PrivateDirectory.find(folder)
+            if private:  # the upload itself, whatever the run has written since
+                found[folder] = private.upload.with_suffix(ARCHIVE).read_bytes()
+            else:  # uncompressed, since every cluster run does this
+                found[folder] = pack_folder(Path(folder), ZIP_STORED, replaced=_read_kept_sources(folder))
+        except (FolderTooLarge, OSError) as error:
+            found[folder] = str(error)
+    if copy := get_active_copy():
+        found[str(copy)] = zip_files(copy, sorted(file.name for file in copy.iterdir()), ZIP_STORED)
+    return found
+
+
+def _read_kept_sources(folder: str) -> Mapping[str, FileContent]:
+    """Return a folder's source files as the run has copied them."""
+    kept = get_active_files()
+    prefix = f"{Path(folder).resolve()}/"
+    members = {} if kept is None else kept.members
+    return {
+        file.removeprefix(prefix): read_member(*member) for file, member in members.items() if file.startswith(prefix)
+    }
+
+
+def find_own_host(address: str | None) -> str:
+    """Return this machine's address as seen by the cluster, or "" if the cluster is local only. Raises NoCluster."""
+    if address is None:
+        return ""
+    host, _, port = address.rpartition(":")
+    if not host:  # "auto": a head on this machine
+        return get_node_host(address)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        probe.connect((host, int(port)))  # selects the route without sending anything
+        local_host: str = probe.getsockname()[0]
+    if ip_address(local_host).is_loopback:
+        local_host = get_node_host(address)
+    return "" if ip_address(local_host).is_loopback else local_host  # loopback means that Ray has a single machine
+
+
+def describe_members(
+    started: Started, spec: Spec, endpoint: SessionCredentials, tracking: Mapping[str, str] = {}
+) -> Iterator[Member]:
+    """Describe the processes to launch: any aggregator, then each worker. A searched command gets `tracking`."""
+    first, max_workers = spec.section.initial_worker_count, 0 if spec.served else spec.section.max_worker_count
+    needs = get_worker_resources(spec)
+    slow = spec.inject.slow
+    factors = {slow.worker: slow.factor} if slow is not None else {}
+    late = spec.inject.delay
+    delay = None if late is None else Pareto(late.pareto, late.mean_s)
+    slots = spec.section.slots
+    aggregator = WorkerSettings(endpoint, f"{AGGREGATOR}-0", role=AGGREGATOR)
+    if spec.has_aggregator:
+        yield _describe_member(started, spec, aggregator, get_aggregator_resources(spec))
+    hosts = count_worker_hosts(spec)
+    for number in range(max_workers):
+        factor = factors.get(number, 1.0)
+        settings = WorkerSettings(endpoint, f"{WORKER}-{number}", slow_factor=factor, delay=delay, slots=slots)
+        yield _describe_member(started, spec, settings, needs, needed=number < first, hosts=hosts, tracking=tracking)
+
+
+def _describe_member(
+    started: Started,
+    spec: Spec,
+    settings: WorkerSettings,
+    needs: ResourceRequest,
+    *,
+    needed: bool = True,
+    hosts: int = 1,
+    tracking: Mapping[str, str] = {},
+) -> Member:
+    environment = build_worker_environment(spec, started.hash_seed)
+    if spec.search is not None and spec.searches_objective:
+        argument = search_trial_worker.encode_argument(settings, spec, started, tracking)
+        member = Member(settings.name, search_trial_worker.ENTRY, argument, needs, environment, needed, hosts)
+        if not spec.search.command:
+            return member
+        grace_s = spec.search.grace_s + (UPLOAD_S if spec.storage else 0.0)
+        peer_entry = search_trial_worker.PEER_ENTRY
+        return replace(member, peer_entry=peer_entry, evictable=True, independent=True, grace_s=grace_s)
+    device = GPU if needs.gpu else "cpu"
+    training = TaskSettings(
+        spec.worker_task,
+        spec.seed,
+        spec.threads,
+        device,
+        started.paths,
+        started.folder,
+        spec.evaluation_batch_size,
+        count_ranks(spec.resources.per_worker),
+        spec.deterministic,
+        spec.evaluation_precision,
+        compute=spec.compute,
+    )
+    if 0 < needs.gpu < 1:
+        training = replace(training, gpu_fraction=needs.gpu)
+    settings = replace(settings, training=training, gang=spec.trainer is not None and settings.role == WORKER)
+    # one trial may crash a worker without affecting the others
+    restarts = inf if spec.section.independent else RESTARTS
+    entry = AGGREGATOR_ENTRY if settings.role == AGGREGATOR else ENTRY
+    member = Member(settings.name, entry, settings.to_json(), needs, environment, needed, hosts, FURTHER, restarts)
+    return replace(member, is_aggregator=settings.role == AGGREGATOR)

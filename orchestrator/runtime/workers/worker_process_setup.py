@@ -1,0 +1,129 @@
+"""The task settings of a worker, and the process set-up that applies them."""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal, Self
+
+import msgspec
+
+from ripieno._shared import behaviors
+from ripieno.orchestrator.engine.core.event_and_action_types import WORKER
+from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
+from ripieno.orchestrator.runtime.workers.output_capture import attach_to_run
+from ripieno.trainers.model_execution_options import ComputeOptions
+
+if TYPE_CHECKING:
+    import torch
+
+    from ripieno.trainers import Context
+
+GPU = "gpu"
+"""The `TaskSettings.device` of a worker that reserved a GPU: the accelerator that torch finds in its process."""
+
+SERVES_GUARDED_SITES = "serves_guarded_sites"
+"""Sent to sites since release 0.5.0: the server takes the results of a site with an accepted spec."""
+
+
+@dataclass(frozen=True, slots=True)
+class TaskSettings:
+    """The task and compute settings of a worker. A site receives only those of `encode_for_sites`.
+
+    Attributes:
+        task: The task, as `package.module:Class`.
+        device: A torch device, or `GPU`.
+        folders: Import folders for the task.
+        folder: The working directory, if it exists on the worker's host.
+        evaluation_batch: Samples per forward pass in evaluation.
+        ranks: Number of processes in a gang.
+        data: Overrides the task's `folder` attribute, unless empty.
+        gpu_fraction: The share of the GPU's memory that the process may allocate.
+        is_site: The gang is a real site's.
+    """
+
+    task: str
+    seed: int
+    threads: int = 1
+    device: str = "cpu"
+    folders: tuple[str, ...] = ()
+    folder: str = "."
+    evaluation_batch: int = 250
+    ranks: int = 1
+    deterministic: Literal["strict", "warn", "off"] = "strict"
+    evaluation_precision: Literal["float32", "bfloat16", "float16"] = "float32"
+    data: str = ""
+    gpu_fraction: float = 1.0
+    compute: ComputeOptions = field(default_factory=ComputeOptions)
+    is_site: bool = False
+
+    def encode_for_sites(self) -> bytes:
+        """Serialize the settings that sites receive, as JSON."""
+        names = ("task", "seed", "threads", "deterministic", "compute")
+        return msgspec.json.encode({name: getattr(self, name) for name in names} | {SERVES_GUARDED_SITES: True})
+
+    @classmethod
+    def from_engine(cls, encoded: bytes) -> Self:
+        """Parse the output of `encode_for_sites`. Raises ValueError."""
+        try:
+            values = json.loads(encoded)
+            settings = cls(str(values["task"]), int(values["seed"]), int(values["threads"]))
+            options = {"behavior": behaviors.UNSENT_BEHAVIOR, **values.get("compute", {}), "profile": None}
+            compute = msgspec.convert(options, ComputeOptions)
+            return replace(settings, deterministic=values["deterministic"], compute=compute)
+        except (KeyError, TypeError) as error:
+            raise ValueError(
+                f"the task settings received from the run are invalid: {error!r}. Check that all machines run the "
+                "same version of Ripieno"
+            ) from error
+
+
+def resolve_device(name: str) -> torch.device:
+    """Return the device for a `TaskSettings.device`. Raises RuntimeError if it needs an accelerator and has none."""
+    import torch
+
+    from ripieno.trainers.devices import find_accelerator
+
+    if name == "cpu":
+        return torch.device(name)
+    if (accelerator := find_accelerator()) is None:
+        raise RuntimeError(
+            "this worker reserved a GPU, but torch finds none. Check the driver and install a CUDA build of torch"
+        )
+    return accelerator if name == GPU else torch.device(name)
+
+
+def init_worker_context(training: TaskSettings, role: str = WORKER) -> Context:
+    """Configure this process as a dedicated worker, load the task and return its context.
+
+    Raises RuntimeError if the device is unavailable. Errors from importing the task propagate.
+    """
+    from ripieno.trainers import (
+        Context,
+        claim_generators,
+        keep_freed_memory,
+        limit_cores,
+        load_task,
+        make_deterministic,
+    )
+    from ripieno.trainers.devices import limit_memory
+
+    attach_to_run()
+    if Path(training.folder).is_dir():
+        os.chdir(training.folder)
+    claim_generators()
+    keep_freed_memory()
+    make_deterministic(training.threads, training.deterministic)
+    if role == WORKER:  # the aggregator may use all cores, since workers wait for it
+        limit_cores(training.threads)
+    device = resolve_device(training.device)
+    if training.gpu_fraction < 1:
+        limit_memory(device, training.gpu_fraction)
+    add_import_paths(*training.folders)
+    task: Any = load_task(training.task, compute=training.compute)
+    if training.data:
+        task.folder = Path(training.data)
+    batch, precision = training.evaluation_batch, training.evaluation_precision
+    return Context(task, training.seed, device, evaluation_batch=batch, evaluation_precision=precision)

@@ -1,0 +1,111 @@
+"""A run's automatic checkpoints on disk.
+
+Each is a folder whose manifest, written last, lists the files of all ranks. It counts only if every file has its listed
+size, so neither a killed writer nor a partial upload can produce one.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from secrets import token_hex
+from typing import NamedTuple
+
+import msgspec
+
+from ripieno.orchestrator.engine.storage.folder_mirror import list_files
+from ripieno.orchestrator.engine.storage.safe_file_writes import sync_folder, write_durably
+from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.scripts.launch.autosave_channel import REACHED_FILE
+
+FORMAT = 1
+MANIFEST = "manifest.json"
+REFUSAL = "not-resumable"
+
+
+class Manifest(msgspec.Struct, frozen=True):
+    """The description of a checkpoint.
+
+    Attributes:
+        ranks: Those that were present.
+        sizes: The bytes of each file, by its relative path.
+    """
+
+    step: int
+    world_size: int
+    ranks: list[int]
+    sizes: dict[str, int]
+    format: int = FORMAT
+
+
+class Checkpoint(NamedTuple):
+    path: Path
+    manifest: Manifest
+
+
+class CheckpointFolder:
+    """The checkpoints as one node sees them. With a bucket, it lacks the other nodes' new files."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def find_latest(self) -> Checkpoint | None:
+        """Return the newest complete checkpoint. Raises LoopError if a later release has written it."""
+        for path in reversed(self._list_folders()):
+            with suppress(FileNotFoundError, msgspec.DecodeError):
+                manifest = msgspec.json.decode((path / MANIFEST).read_bytes(), type=Manifest)
+                if manifest.format > FORMAT:
+                    raise LoopError(f"the checkpoint {path} has format {manifest.format}. Upgrade Ripieno to load it.")
+                if all((path / name).stat().st_size == size for name, size in manifest.sizes.items()):
+                    return Checkpoint(path, manifest)
+        return None
+
+    def choose_name(self, step: int) -> str:
+        """Return a name that sorts last, and that no file of an earlier attempt has."""
+        serial = max((int(path.name.partition("-")[0]) for path in self._list_folders()), default=0) + 1
+        return f"{serial:08}-step-{step}-{token_hex(3)}"
+
+    def sync(self, name: str) -> dict[str, int]:
+        """Make a checkpoint's files durable, and return their sizes. Raises OSError."""
+        path = self.path / name
+        sizes = {}
+        for file in list_files(path):
+            with (path / file).open("rb") as stream:
+                os.fsync(stream.fileno())
+                sizes[file] = os.fstat(stream.fileno()).st_size
+        for folder in {self.path, *((path / file).parent for file in sizes)}:
+            sync_folder(folder)
+        return sizes
+
+    def commit(self, name: str, manifest: Manifest) -> None:
+        write_durably(self.path / name / MANIFEST, [msgspec.json.encode(manifest)])
+
+    def remove(self, name: str) -> None:
+        shutil.rmtree(self.path / name, ignore_errors=True)
+
+    def keep_only(self, *names: str) -> None:
+        for path in self._list_folders():
+            if path.name not in names:
+                self.remove(path.name)
+
+    def read_reached_step(self) -> int:
+        return int(self._read(REACHED_FILE) or 0)
+
+    def read_refusal(self) -> str:
+        """Return why an earlier start could not resume, or ""."""
+        return self._read(REFUSAL)
+
+    def refuse(self, reason: str) -> None:
+        self.path.mkdir(exist_ok=True)
+        with suppress(FileExistsError), (self.path / REFUSAL).open("x", encoding="utf-8") as file:  # on any rank
+            file.write(reason)
+
+    def _read(self, name: str) -> str:
+        with suppress(OSError):
+            return (self.path / name).read_text(encoding="utf-8")
+        return ""
+
+    def _list_folders(self) -> list[Path]:
+        return sorted(self.path.glob(f"{'[0-9]' * 8}-step-*"))

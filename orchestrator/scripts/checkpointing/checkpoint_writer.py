@@ -1,0 +1,122 @@
+"""The time of the next save, and the writing of a checkpoint by all ranks. A failed save never fails the training."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from time import monotonic, time
+from typing import Any, NamedTuple
+
+from ripieno.orchestrator.scripts.checkpoint_interfaces import Peers, list_errors
+from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import CheckpointFolder, Manifest
+from ripieno.orchestrator.scripts.launch.autosave_channel import AutosaveSettings, RankChannel
+
+MIN_INTERVAL_S = 60.0
+TRAINING_PER_SAVE = 60
+"""The interval over the duration of a save, which thus takes 1.6% of the time."""
+
+ASSUMED_BYTES_PER_S = 200e6
+
+
+class SaveFailed(Exception):
+    """No checkpoint was added. All ranks raise it together."""
+
+
+class _Readiness(NamedTuple):
+    name: str
+    previous: str
+    is_uploaded: bool
+
+
+class CheckpointWriter:
+    """One rank's side.
+
+    Args:
+        size_bytes: An estimate for the first checkpoint.
+        previous: The name of the latest complete checkpoint, or "".
+
+    Attributes:
+        save_s: The duration of the latest save, or an estimate.
+    """
+
+    def __init__(self, settings: AutosaveSettings, channel: RankChannel, size_bytes: int, previous: str) -> None:
+        self._folder = CheckpointFolder(Path(settings.folder))
+        self._channel = channel
+        self._fixed_interval_s = settings.interval_s
+        self._size_bytes = size_bytes
+        self._previous = previous
+        self._written_at = 0.0
+        self.save_s = size_bytes / ASSUMED_BYTES_PER_S
+        self.begin_interval()
+
+    @property
+    def is_due(self) -> bool:
+        return monotonic() >= self._due_s
+
+    def begin_interval(self) -> None:
+        self._due_s = monotonic() + (self._fixed_interval_s or max(MIN_INTERVAL_S, TRAINING_PER_SAVE * self.save_s))
+
+    def write(
+        self, peers: Peers, rank: int, manifest: Manifest, save: Callable[[Path], None], *, is_last: bool
+    ) -> bool:
+        """Add a checkpoint, and keep only the previous one beside it. Raises SaveFailed.
+
+        Returns False if it can wait, and a node is still uploading the previous one.
+        """
+        folder = self._folder
+        ready: list[_Readiness] = _run_on_all(peers, lambda: self._prepare(manifest.step))
+        is_uploaded = all(other.is_uploaded for other in ready)
+        if not (is_uploaded or is_last):
+            return False
+        name = max(other.name for other in ready)
+        try:
+            _run_on_all(peers, lambda: (folder.path / name).mkdir(exist_ok=True))
+            _run_on_all(peers, lambda: save(folder.path / name))
+            listings = _run_on_all(peers, lambda: folder.sync(name))
+            if len(listings) < len(manifest.ranks):
+                raise SaveFailed("a rank was lost meanwhile")
+            for sizes in listings:
+                manifest.sizes.update(sizes)
+            is_lead = rank == manifest.ranks[0]
+            if len(_run_on_all(peers, lambda: folder.commit(name, manifest) if is_lead else None)) < len(listings):
+                raise SaveFailed("a rank was lost meanwhile")
+        except SaveFailed:
+            folder.remove(name)
+            raise
+        if is_uploaded:
+            folder.keep_only(name, max(other.previous for other in ready))
+        self._previous = name
+        self._written_at = time()
+        self._size_bytes = sum(manifest.sizes.values())
+        return True
+
+    def _prepare(self, step: int) -> _Readiness:
+        """Check the space first, since a library may wait forever for a rank whose write has failed."""
+        self._folder.path.mkdir(exist_ok=True)
+        free_bytes = shutil.disk_usage(self._folder.path).free
+        if free_bytes < self._size_bytes:
+            raise OSError(f"{self._folder.path} has {free_bytes:,} bytes free, but needs about {self._size_bytes:,}")
+        is_uploaded = self._channel.is_uploaded(self._written_at)
+        return _Readiness(self._folder.choose_name(step), self._previous, is_uploaded)
+
+
+def _run_on_all(peers: Peers, action: Callable[[], Any]) -> list[Any]:
+    """Return each rank's result. Raises SaveFailed if any has failed."""
+    try:
+        own = action(), ""
+    except list_errors() as error:
+        own = None, _describe(error)
+    results = peers.gather(own)
+    for rank, (_, problem) in results.items():
+        if problem:
+            raise SaveFailed(f"rank {rank} got {problem}")
+    return [result for result, _ in results.values()]
+
+
+def _describe(error: BaseException) -> str:
+    if failures := getattr(error, "failures", None):
+        error = next(iter(failures.values()))[0]
+    if isinstance(error.__context__, OSError):  # PyTorch's writer hides it
+        error = error.__context__
+    return f"{type(error).__name__}: {error}"

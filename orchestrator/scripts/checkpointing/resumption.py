@@ -1,0 +1,109 @@
+"""The way of a restarted script, which runs from the top, to the step of its checkpoint.
+
+1. `begin` loads the state when the script's loop over epochs begins, and that loop skips to the saved epoch.
+2. `begin_epoch` loads it again, which undoes the epoch's first lines, and draws the epoch's order as before.
+3. `finish` restores the variables and the generators just before the step, once `find_difference` has found none.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.scripts.checkpoint_interfaces import Peers, TrainingState, list_errors
+from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import Checkpoint
+from ripieno.orchestrator.scripts.checkpointing.rank_record import EpochStart, read_record
+from ripieno.orchestrator.scripts.checkpointing.sample_description import has_other_samples
+from ripieno.orchestrator.scripts.introspection.loop_position import LoopJumps
+from ripieno.orchestrator.scripts.introspection.script_variables import ScriptVariables
+from ripieno.orchestrator.scripts.loading import data_order
+
+
+class Resumption:
+    """One rank's resumption from one checkpoint. Raises LoopError if that cannot be read.
+
+    Args:
+        may_jump: See `LoopJumps`.
+
+    Attributes:
+        has_begun: The script's state is no longer that of a first start.
+        is_resized: The checkpoint is of another number of ranks.
+    """
+
+    def __init__(
+        self,
+        checkpoint: Checkpoint,
+        rank: int,
+        world_size: int,
+        device: torch.device,
+        may_jump: Callable[[str, int | None], bool],
+    ) -> None:
+        self.checkpoint = checkpoint
+        with self.explain_errors():
+            self.record = read_record(checkpoint, rank, device)
+        self.has_begun = False
+        self.is_resized = checkpoint.manifest.world_size != world_size
+        self.jumps = LoopJumps(self.record.numbers, may_jump)
+        self._rank = rank
+        self._device = device
+        self._was_present = rank in checkpoint.manifest.ranks
+
+    def begin(self, state: TrainingState) -> None:
+        self.has_begun = True
+        with self.explain_errors():
+            state.load(self.checkpoint.path, self.record.own)
+
+    def begin_epoch(self, state: TrainingState, peers: Peers, loaders: Sequence[Any], accumulate: int) -> int:
+        """Return the number of batches to leave out."""
+        record = self.record
+        start = record.epoch_start
+        self.begin(state)
+        peers.restore(record.peers, self.checkpoint.manifest.step)
+        data_order.write_global_generators(self._device, start.generators)
+        data_order.write_samplers(loaders, start.samplers)
+        length = data_order.count_batches(loaders[0])
+        if self.is_resized and start.length:
+            return record.batches * length // start.length // accumulate * accumulate
+        return record.batches
+
+    def find_difference(self, loops: Mapping[str, Any], start: EpochStart, order: int, weights: int) -> str:
+        """Return how the script, just before its step, differs from the one that has saved, or ""."""
+        record = self.record
+        if self.jumps.pending or _drop_objects(loops) != _drop_objects(record.loops):
+            return "its loops did not return to the saved epoch"
+        if self.is_resized or not self._was_present:
+            return ""
+        if start.length != record.epoch_start.length or has_other_samples(start.samples, record.epoch_start.samples):
+            return "its data set or batch size differs between starts. Seed any random split"
+        if order != record.order:
+            return "its loader gives other batches at every start. Derive their order from a seed and the epoch"
+        if weights != record.weights:
+            return "its model does not load the weights that it has saved"
+        return ""
+
+    def finish(self, variables: ScriptVariables) -> None:
+        self.jumps.finish()
+        variables.restore(self.record.variables)
+        data_order.write_global_generators(self._device, self.record.generators)
+        if not self._was_present:  # or it would share another rank's dropout
+            torch.manual_seed(int(torch.randint(sys.maxsize >> 1, ())) + self._rank)
+
+    @contextmanager
+    def explain_errors(self) -> Iterator[None]:
+        """Enclose the loading of the checkpoint. Raises LoopError."""
+        try:
+            yield
+        except list_errors() as error:
+            raise LoopError(
+                f"the checkpoint {self.checkpoint.path} cannot be loaded ({type(error).__name__}: {error}). Undo any "
+                "change to the script, or delete that folder to use the checkpoint before it."
+            ) from error
+
+
+def _drop_objects(loops: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in loops.items() if not isinstance(value, list)}

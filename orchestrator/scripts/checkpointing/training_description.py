@@ -1,0 +1,54 @@
+"""The facts about a training by which a restarted script recognizes its checkpoint."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from ripieno.orchestrator.scripts.checkpoint_interfaces import TrainingState
+from ripieno.orchestrator.scripts.checkpointing.rank_record import get_checkpoint_dir
+from ripieno.orchestrator.scripts.introspection.loop_position import describe_loops, list_running_loops
+from ripieno.orchestrator.scripts.loading.data_order import compute_digest
+from ripieno.trainers.tensors.checksums import sum_bits
+
+LAUNCH_OPTION = re.compile(r"--[\w-]*(rank|port|addr|url|world.size)[= ]\S+")
+"""An option whose value differs between ranks or starts."""
+
+
+def describe_training(state: TrainingState) -> dict[str, Any]:
+    """Return what tells this training from another of the same command, such as the next fold."""
+    arguments = LAUNCH_OPTION.sub("", " ".join(sys.argv[1:]).replace(get_checkpoint_dir(), ""))
+    items = describe_loops(list_running_loops()).values()
+    return {
+        "the script's command line": compute_digest([Path(sys.argv[0]).name, arguments]),
+        "the model": compute_digest([list(parameter.shape) for parameter in _list_parameters(state)]),
+        "the loop around the training": [item for item in items if not isinstance(item, list)],
+    }
+
+
+def list_trainable(state: TrainingState) -> list[bool]:
+    return [parameter.requires_grad for parameter in _list_parameters(state)]
+
+
+def estimate_size_bytes(state: TrainingState) -> int:
+    """Return the size of the trainable parameters with Adam's two moments."""
+    trainable = (parameter for parameter in _list_parameters(state) if parameter.requires_grad)
+    return sum(3 * parameter.numel() * parameter.element_size() for parameter in trainable)
+
+
+def sum_weights(state: TrainingState) -> int:
+    """Return a checksum of the trainable parameters. It is 0 if they are sharded, and may be gathered at times."""
+    parameters = _list_parameters(state)
+    has_fsdp = any(hasattr(part, "reshard") for module in state.list_modules() for part in module.modules())
+    if has_fsdp or any(hasattr(parameter, "ds_id") or hasattr(parameter, "to_local") for parameter in parameters):
+        return 0
+    return sum(int(sum_bits([parameter.detach()])) for parameter in parameters if parameter.requires_grad)
+
+
+def _list_parameters(state: TrainingState) -> list[nn.Parameter]:
+    parameters = nn.ModuleList(state.list_modules()).parameters()
+    return [parameter for parameter in parameters if not nn.parameter.is_lazy(parameter)]

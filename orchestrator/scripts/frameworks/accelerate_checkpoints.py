@@ -1,0 +1,97 @@
+"""The automatic checkpoints of a loop that uses Accelerate without backup workers, which are those of `save_state`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+import torch
+from accelerate import Accelerator
+
+from ripieno._shared.private_names import get_private
+from ripieno.orchestrator.scripts.checkpoint_interfaces import TrainingState
+from ripieno.orchestrator.scripts.frameworks.attribute_replacement import replace_attribute
+
+SUBFOLDER = "accelerate"
+SHARED_BYTES = 16 << 20
+"""A registered object with more, such as a moving average, is taken to be equal on all ranks that have it."""
+
+
+@contextmanager
+def shard_checkpoints(accelerator: Accelerator) -> Iterator[None]:
+    """Let each rank of FSDP2 save and load its own shards, where the script's setting would gather all on rank 0."""
+    with ExitStack() as stack:
+        if accelerator.is_fsdp2:
+            plugin = accelerator.state.fsdp_plugin
+            for name in ("state_dict_type", "state_dict_config", "optim_state_dict_config"):
+                stack.enter_context(replace_attribute(plugin, name, None))
+            plugin.set_state_dict_type("SHARDED_STATE_DICT")
+        yield
+
+
+class AccelerateCheckpoints(TrainingState):
+    """The objects that an accelerator has prepared or registered. The script's hooks for its checkpoints run too.
+
+    `load_state` would give all ranks the objects that rank 0 has registered. They may have others, or a loader or meter
+    with a state of their own, so those are saved here.
+    """
+
+    registration = "Pass it to `accelerator.register_for_checkpointing`"
+
+    def __init__(self, accelerator: Accelerator) -> None:
+        self._accelerator = accelerator
+
+    def list_objects(self) -> list[Any]:
+        kinds = ("_models", "_optimizers", "_custom_objects")
+        prepared = [item for kind in kinds for item in get_private(self._accelerator, kind)]
+        schedulers = [getattr(item, "scheduler", item) for item in get_private(self._accelerator, "_schedulers")]
+        return [*prepared, *schedulers]
+
+    def save(self, folder: Path, *, is_lead: bool) -> Any:
+        project = self._accelerator.project_configuration
+        with (
+            replace_attribute(project, "automatic_checkpoint_naming", False),
+            replace_attribute(project, "iteration", project.iteration),
+            replace_attribute(self._accelerator, "_custom_objects", []),
+            shard_checkpoints(self._accelerator),
+        ):
+            self._accelerator.save_state(str(folder / SUBFOLDER), safe_serialization=False)  # keeps tied weights
+        rank = self._accelerator.process_index
+        files = {}
+        for name, item in self._name_registered().items():
+            state = item.state_dict()
+            is_shared = _count_bytes(state) > SHARED_BYTES
+            files[name] = f"{name}.pt" if is_shared else f"{name}-rank-{rank}.pt"
+            if is_lead or not is_shared:
+                with (folder / files[name]).open("wb") as file:
+                    torch.save(state, file)
+        return {"checkpoints": project.iteration, "rank": rank, "files": files}
+
+    def load(self, folder: Path, own: Any) -> None:
+        with replace_attribute(self._accelerator, "_custom_objects", []), shard_checkpoints(self._accelerator):
+            Accelerator.load_state(self._accelerator, str(folder / SUBFOLDER))  # ours would count it as the script's
+        self._accelerator.project_configuration.iteration = own["checkpoints"]
+        registered = self._name_registered()
+        if own["rank"] == self._accelerator.process_index and registered.keys() != own["files"].keys():
+            raise ValueError(f"it has the objects {list(own['files'])}, but the script registers {list(registered)}")
+        for name, item in registered.items():
+            item.load_state_dict(torch.load(folder / own["files"][name], map_location="cpu", weights_only=False))
+
+    def _name_registered(self) -> dict[str, Any]:
+        counts = Counter[str]()
+        named = {}
+        for item in get_private(self._accelerator, "_custom_objects"):
+            kind = type(item).__name__
+            counts[kind] += 1
+            named[f"{kind}-{counts[kind]}"] = item
+        return named
+
+
+def _count_bytes(state: Any) -> int:
+    """Return the size of the tensors that are not sharded."""
+    if isinstance(state, Mapping | list | tuple):
+        return sum(map(_count_bytes, state.values() if isinstance(state, Mapping) else state))
+    return state.numel() * state.element_size() if type(state) in (torch.Tensor, torch.nn.Parameter) else 0

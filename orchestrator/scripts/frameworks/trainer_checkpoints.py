@@ -1,0 +1,154 @@
+"""The automatic checkpoints of a transformers `Trainer`: the library's own, and the counters that it leaves out."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
+from inspect import signature
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader
+
+from ripieno._shared.private_names import get_private
+from ripieno.orchestrator.scripts.balancing.store_peers import connect_peers
+from ripieno.orchestrator.scripts.checkpoint_interfaces import TrainingState
+from ripieno.orchestrator.scripts.checkpointing.autosave import OWN_CHECKPOINT, Autosave, open_autosave
+from ripieno.orchestrator.scripts.checkpointing.loader_replay import LoaderReplay
+from ripieno.orchestrator.scripts.frameworks.accelerate_checkpoints import shard_checkpoints
+from ripieno.orchestrator.scripts.frameworks.attribute_replacement import replace_attribute
+from ripieno.orchestrator.scripts.frameworks.trainer_replica import Progress, TrainerReplica
+from ripieno.orchestrator.scripts.loading.data_order import count_batches
+
+LAST_FILE = "trainer_state.json"
+BEST_FIELDS = ("best_global_step", "best_model_checkpoint")
+
+
+class _OwnProgress(Progress):
+    """The counters of this rank. transformers expects one callback of each class."""
+
+
+class TrainerCheckpoints(TrainingState):
+    """One call of `train` on one rank."""
+
+    is_framework = True
+    registration = "Make it part of the model"
+
+    def __init__(self, trainer: Any, backups: TrainerReplica | None) -> None:
+        self._trainer = trainer
+        self._backups = backups
+        self._loading = ExitStack()  # until the library has loaded its files
+        self._progress = _OwnProgress(trainer, lambda optimizer, scheduler: self._loading.close())
+        self._autosave: Autosave | None = None
+        self._epoch_iterator: object = None
+
+    @contextmanager
+    def run_training(self, requested: Any) -> Iterator[Any]:
+        """Enclose the training, and yield the checkpoint to resume from, given the script's."""
+        trainer = self._trainer
+        autosave = open_autosave(self, trainer.args.device)
+        if autosave is None:
+            yield requested
+            return
+        self._autosave = autosave
+        with closing(autosave), ExitStack() as stack, self._loading:
+            trainer.add_callback(self._progress)
+            stack.callback(trainer.remove_callback, self._progress)
+            if requested:
+                requested = self._weigh_request(requested, autosave)
+            if (resumption := autosave.begin_resumption()) is not None:
+                requested = str(next(resumption.checkpoint.path.glob("checkpoint-*")))
+                stack.enter_context(replace_attribute(trainer.args, "ignore_data_skip", False))
+                stack.enter_context(replace_attribute(trainer.args, "eval_on_start", False))
+                self._loading.enter_context(shard_checkpoints(trainer.accelerator))
+                self._loading.enter_context(resumption.explain_errors())
+            if requested and trainer.args.device.type == "cpu":  # transformers 5.0 would fail to load to "cpu:0"
+                self._loading.enter_context(replace_attribute(trainer.args, "_setup_devices", torch.device("cpu")))
+            yield requested
+
+    def follow(self, epoch_iterator: Any) -> Any:
+        """Return an iterator that saves between steps, in case the library's own is used."""
+        if self._autosave is None:
+            return epoch_iterator
+        if epoch_iterator is not self._epoch_iterator:
+            self._epoch_iterator = epoch_iterator
+            self._batches = self._iterate(self._autosave, epoch_iterator)
+        return self._batches
+
+    def count_loss(self, loss: Tensor) -> Tensor:
+        """Return the loss that the `Trainer` is to add. After a restart, that includes those since the last log."""
+        return loss if self._autosave is None else self._progress.count_loss(float(loss), float(loss))
+
+    def list_objects(self) -> list[Any]:
+        trainer = self._trainer
+        scheduler = getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler)
+        return [trainer.model, trainer.model_wrapped, trainer.optimizer, scheduler]
+
+    def list_owners(self) -> list[Any]:
+        return [self._trainer, *self._trainer.callback_handler.callbacks]
+
+    def list_settings(self) -> list[float]:
+        return [self._trainer.args.learning_rate, self._trainer.args.weight_decay]
+
+    def is_loaded_by_script(self) -> bool:
+        return False  # `run_training` has decided that
+
+    def save(self, folder: Path, *, is_lead: bool) -> Any:
+        trainer = self._trainer
+        replaced = [
+            (trainer.args, "output_dir", str(folder)),
+            (trainer.args, "save_only_model", False),
+            (trainer.args, "push_to_hub", False),
+            *((trainer.state, name, None) for name in BEST_FIELDS),  # this one must not become the best
+            (trainer, "_save_rng_state", bool),  # it would restore them after loading a step's batches
+        ]
+        save_model = getattr(trainer.model, "save_pretrained", None)
+        if save_model and "save_original_format" in signature(save_model).parameters:  # whose names it cannot load
+            replaced.append((trainer.model, "save_pretrained", partial(save_model, save_original_format=False)))
+        with ExitStack() as stack, shard_checkpoints(trainer.accelerator):
+            for owner, name, value in replaced:
+                stack.enter_context(replace_attribute(owner, name, value))
+            (folder / f"checkpoint-{trainer.state.global_step}").mkdir(exist_ok=True)
+            get_private(trainer, "_save_checkpoint")(trainer.model_wrapped, None)
+        return {
+            **self._progress.state_dict(),
+            "state": {name: getattr(trainer.state, name) for name in BEST_FIELDS},
+            "sums": None if self._backups is None else self._backups.progress.sums,
+        }
+
+    def load(self, folder: Path, own: Any) -> None:
+        """The library loads its files when `train` begins."""
+        self._progress.load_state_dict(own)
+        if self._backups is not None and own["sums"]:
+            self._backups.progress.sums = own["sums"]
+
+    def _weigh_request(self, requested: Any, autosave: Autosave) -> Any:
+        """Return the script's checkpoint. If it asks for the latest, that is the newest whole one of either kind."""
+        output = Path(self._trainer.args.output_dir)
+        named = {path.name.removeprefix("checkpoint-"): path for path in output.glob("checkpoint-*")}
+        folders = {int(step): path for step, path in named.items() if step.isdecimal()}
+        if requested is not True and not (folders and Path(requested).resolve() == folders[max(folders)].resolve()):
+            autosave.give_up(OWN_CHECKPOINT)
+            return requested
+        whole = [step for step, path in folders.items() if (path / LAST_FILE).exists()]
+        if not whole:
+            return None if folders else requested
+        if autosave.resumption is None or max(whole) > autosave.resumption.checkpoint.manifest.step:
+            autosave.start_after(max(whole))
+        return str(folders[max(whole)])
+
+    def _iterate(self, autosave: Autosave, epoch_iterator: Any) -> Iterator[Any]:
+        loader = self._trainer.callback_handler.train_dataloader
+        if not isinstance(loader, DataLoader):
+            autosave.give_up(f"transformers cannot resume a {type(loader).__name__}")
+        elif autosave.has_stepped and not count_batches(loader):
+            autosave.give_up("transformers cannot resume a stream after its first pass")
+        elif self._trainer.state.global_step and not (autosave.has_stepped or autosave.is_resuming):
+            autosave.give_up(OWN_CHECKPOINT)
+        peers = connect_peers(autosave, None if self._backups is None else self._backups.replica)
+        accumulate = self._trainer.args.gradient_accumulation_steps
+        replay = LoaderReplay(autosave, peers, loader, started=epoch_iterator)
+        yield from replay.iterate_steps(lambda position: position % accumulate == 0)

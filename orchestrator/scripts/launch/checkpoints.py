@@ -1,0 +1,83 @@
+"""The checkpoint folder of a command whose `storage` is an object store: a folder on the node that mirrors it."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from shutil import rmtree
+from threading import Event, Thread
+
+from ripieno.orchestrator.engine.storage.file_store import OUTAGE_S, Storage, retry_storage
+from ripieno.orchestrator.engine.storage.folder_mirror import FolderMirror, list_files
+from ripieno.orchestrator.engine.storage.run_folder import AUTOSAVE_PART, LEASES
+from ripieno.orchestrator.engine.storage.storage_lease import read_fence
+
+QUIET_S = 5.0
+"""Interval between uploads. A file that changed within it is still being written, and waits for the next."""
+
+
+@contextmanager
+def mirror_checkpoints(
+    uri: str, folder: Path, stopped: Callable[[], bool], on_uploaded: Callable[[float], object] = bool
+) -> Iterator[None]:
+    """Download the checkpoints into `folder`, upload its changes until the block ends, and then delete it.
+
+    Args:
+        on_uploaded: Gets the Unix time up to which the bucket has all files of the subfolders, whenever that grows.
+
+    Raises:
+        StorageUnavailable: The first download or the last upload kept failing. The folder is kept.
+    """
+    path, mark, options = uri.partition("?")
+    part = f"/{AUTOSAVE_PART}" if path.endswith(f"/{AUTOSAVE_PART}") else "/checkpoints"
+    leases = retry_storage(
+        uri, lambda: Storage(f"{path.rpartition(part)[0]}/{LEASES}{mark}{options}"), OUTAGE_S, stopped
+    )
+    fence = retry_storage(uri, lambda: read_fence(leases), OUTAGE_S, stopped)
+
+    def require_lease() -> None:
+        if read_fence(leases) > fence:
+            raise OSError("another job has taken over the run")
+
+    storage = retry_storage(uri, lambda: Storage(uri, require_lease), OUTAGE_S, stopped)
+    mirror, ended = FolderMirror(folder, storage), Event()
+    retry_storage(uri, lambda: mirror.download(storage.list_sizes().keys() - mirror.copied.keys()), OUTAGE_S, stopped)
+
+    def read_versions() -> dict[str, tuple[int, int]]:
+        return {name: mirror.read_version(name) for name in list_files(folder)}
+
+    def upload(before: dict[str, tuple[int, int]]) -> None:
+        listed_at = time.time()
+        now = read_versions()
+        mirror.upload((name for name in now if now[name] == before.get(name)), may_change=not ended.is_set())
+        if all(mirror.copied.get(name) == version for name, version in now.items() if "/" in name):
+            on_uploaded(listed_at)
+        if now.keys() <= mirror.copied.keys() and (now or ended.is_set()):  # a successor is in the bucket
+            mirror.remove(mirror.copied.keys() - now.keys())
+
+    def upload_regularly() -> None:
+        is_failing = False
+        while not ended.is_set():
+            try:
+                with suppress(FileNotFoundError):  # the command deleted a file meanwhile
+                    before = read_versions()
+                    if not ended.wait(QUIET_S):
+                        upload(before)
+                is_failing = False
+            except OSError as error:
+                if not is_failing:
+                    print(f"warning: could not upload the checkpoints, and will retry: {error}", file=sys.stderr)
+                is_failing = True
+                ended.wait(QUIET_S)
+
+    (thread := Thread(target=upload_regularly, name="checkpoints", daemon=True)).start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
+    retry_storage(uri, lambda: upload(read_versions()), OUTAGE_S, stopped)
+    rmtree(folder, ignore_errors=True)

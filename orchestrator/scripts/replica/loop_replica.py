@@ -1,0 +1,515 @@
+"""The steps of a script's models, on the script's thread.
+
+As under DDP, every rank takes every step, and `backward` returns with the mean gradient. Whatever the loop does with it
+is therefore equal on all ranks. The `Loop` that drives the replica says how a skipped rank catches up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from ripieno._shared.ballots import OVERLAP_BYTES, Part, Wish
+from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
+from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.scripts.introspection.epoch_position import EpochPosition
+from ripieno.orchestrator.scripts.introspection.loop_numbering import list_enumerating_modules
+from ripieno.orchestrator.scripts.introspection.unregistered_copies import CopyFinder
+from ripieno.orchestrator.scripts.loading.batch_dealing import Dealer
+from ripieno.orchestrator.scripts.ranks.metric_names import claim_names
+from ripieno.orchestrator.scripts.ranks.rank_connections import GRADIENT_GROUP, Rank
+from ripieno.orchestrator.scripts.ranks.replica_comparison import project
+from ripieno.orchestrator.scripts.ranks.step_averaging import ExchangedModel, StepResult
+from ripieno.orchestrator.scripts.ranks.step_exchange import LOGGED, average_logged
+from ripieno.orchestrator.scripts.replica.backward_hooks import ANCHOR, BackwardHooks
+from ripieno.orchestrator.scripts.replica.loop_interface import Loop
+from ripieno.orchestrator.scripts.replica.model_tensors import ModelTensors, require_equal
+from ripieno.orchestrator.scripts.replica.module_state import ModuleState
+from ripieno.orchestrator.scripts.replica.replica_state import Progress, ReplicaState
+from ripieno.orchestrator.scripts.replica.skip_status import SkipStatus
+from ripieno.orchestrator.scripts.script_lines import find_line
+from ripieno.orchestrator.train.backup_workers import Full
+from ripieno.orchestrator.train.strategy.batch_coverage import ExtraWork
+from ripieno.trainers.devices import Stopwatch, wait_for_event
+from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
+from ripieno.trainers.gradient_exchange.compiled_graph_splitting import call_with_split_graphs
+from ripieno.trainers.gradient_exchange.float_buckets import choose_bucket_bytes
+from ripieno.trainers.gradient_exchange.quorum_all_reduce import Pass
+
+MAX_PREFETCH = 8
+"""A loop that takes more batches than this ahead of its first step is passing over them."""
+
+
+class Standing(NamedTuple):
+    """Where a script is. A new rank gets it from its peer, with the registered state.
+
+    Attributes:
+        description: The settings and the parameters, which the new rank must have too.
+        enumerating: The modules whose `enumerate` may count the batches.
+    """
+
+    description: list[str]
+    models: int
+    step: int
+    epoch: int | None
+    joins: int
+    dealer: Dealer
+    metrics: dict[str, float]
+    progress: Progress
+    enumerating: list[str]
+    is_mixed: bool
+    resumed_step: int
+
+
+class LoopReplica(BackwardHooks):
+    """The models that train with other ranks. Construction waits for them, or for a peer's state. Raises LoopError.
+
+    The script's thread owns all fields. Autograd may run the hooks on another thread, but only while that one waits.
+
+    Attributes:
+        loop: The one that drives it; see `set_loop` and `driven_by`.
+        anchor: Stands for the parameters in the backward pass of a model that has not run.
+        read_wish: Returns what this rank wants for the automatic checkpoints.
+    """
+
+    def __init__(self, rank: Rank, module: nn.Module, quorum: Quorum, max_lag: int) -> None:
+        self.rank = rank
+        self.state = rank.state
+        self.tensors = ModelTensors(module)
+        super().__init__(module)
+        self.registered = ReplicaState(self.tensors.device)
+        self.loop = Loop()
+        self.skipping = SkipStatus(self.state, may_skip=not isinstance(quorum, Full))
+        self.position = EpochPosition(self.state)
+        self.anchor = torch.zeros((), device=self.tensors.device, requires_grad=True)
+        self.anchor.register_post_accumulate_grad_hook(partial(self._on_gradient, ANCHOR))
+        self._quorum = quorum
+        self._max_lag = max_lag
+        self._number = rank.steps.models + 1
+        self._peer: Standing | None = None  # of a new rank, until it has wrapped all its models
+        self._enumerating: list[str] | None = None
+        self._pass: Pass | None = None
+        self._gradient = LocalGradient(0)
+        self._has_batch: bool | None = None  # None unless a shared loader has just given this iteration's
+        self._set_aside: list[Tensor | None] | None = None  # the step's gradients, during a pass that must not count
+        self._is_open = False
+        self._must_prepare = True
+        self._overlaps = False
+        self._has_repeated_hooks = False
+        self._has_rehearsed_copy = False
+        self._copies = CopyFinder()
+        self.read_wish: Callable[[], Wish] = lambda: Wish.NOTHING
+        self._wish = Wish.NOTHING  # of all ranks
+        self._pause = 0
+        self._samples = 0
+        rank.steps.attach(self._make_model(), None if self.state.is_joining else rank.steps.buffers, is_new=True)
+        if self.state.is_joining:
+            self._receive_state()
+        self._connect_model(module)
+        rank.await_group(GRADIENT_GROUP)
+
+    def accepts(self, module: nn.Module, quorum: Quorum, max_lag: int) -> bool:
+        """Return whether another model can train together with these. Otherwise it is to replace them."""
+        is_ready = self._peer is not None if self.state.is_joining else self.step == 0 and not self._is_open
+        is_alike = (str(quorum), max_lag) == (str(self._quorum), self._max_lag)
+        trainable = [parameter for parameter in module.parameters() if parameter.requires_grad]
+        is_new = all(id(parameter) not in self._hooked for parameter in trainable[:1])
+        is_here = all(parameter.device == self.tensors.device for parameter in trainable)
+        return is_ready and is_alike and is_new and is_here
+
+    def add_model(self, module: nn.Module) -> None:
+        """Average another model's gradients in the same steps."""
+        self.tensors.add(module)
+        self._hook_parameters(module)
+        self.skipping.forbid(f"{find_line()} wraps a second model, and every rank must run both")
+        self._connect_model(module)
+
+    def set_loop(self, loop: Loop) -> None:
+        """Let a loop drive the steps from now on."""
+        self.loop = loop
+
+    @contextmanager
+    def driven_by(self, loop: Loop) -> Iterator[None]:
+        """Let a loop drive the steps within the block. A script that has done so does not go back to the kept loop."""
+        self.set_loop(loop)
+        try:
+            yield
+        finally:
+            if self.loop is loop:
+                self.set_loop(Loop())
+                self.set_syncs(True)
+
+    @property
+    def is_missed(self) -> bool:
+        """True if this iteration's gradient is not needed."""
+        return self._is_open and (self._pass is None or self._has_batch is False)
+
+    @property
+    def has_result(self) -> bool:
+        """True if the others have finished this rank's next step. None of them then waits for it in a collective."""
+        return bool(self.rank.steps.results)
+
+    @property
+    def is_open(self) -> bool:
+        """True from the start of a step until the mean has replaced this rank's gradient."""
+        return self._is_open
+
+    @property
+    def is_needed(self) -> bool:
+        """True while the open step waits for this rank's gradient."""
+        return self._pass is not None and not self._pass.dropped
+
+    # -- between iterations -----------------------------------------------------------------------------------------
+
+    def prepare_step(self, *, is_new_iteration: bool = False) -> bool:
+        """Do what needs the state between an iteration's updates and the next batch: copy it, and compare it.
+
+        Returns False if the script is not at such a point.
+        """
+        state = self.state
+        registered = self.registered
+        if self._number != self.rank.steps.models:
+            raise LoopError(
+                "only the latest BackupWorkers can train. Wrap models that train together before the first step, on "
+                "one device, and with the same `quorum` and `max_lag`."
+            )
+        if self._is_open or not (self._must_prepare or registered.is_updated(is_new_iteration=is_new_iteration)):
+            return False
+        if not registered.optimizers:
+            raise LoopError(
+                "BackupWorkers has no optimizer. Pass it after the model, or call model.register(optimizer)."
+            )
+        self.tensors.require_averaged(registered.optimizers)
+        if state.is_joining:
+            registered.generators.reseed()
+            registered.shared.load_again()
+        if self._enumerating is None:
+            self._enumerating = list_enumerating_modules()
+        if not (self._must_prepare or self._has_rehearsed_copy):
+            self._rehearse_copy()
+        state.is_joining = False
+        state.is_training = True
+        self._must_prepare = False
+        registered.forget_updates()
+        self._warn_of_copies()
+        self._admit_new_ranks()
+        if self.step >= registered.check_at:
+            registered.schedule_check(self.step)
+            if self.step or self._number == 1:  # the previous model may have used this step's number
+                self._compare_replicas(ends_epoch=False)
+        return True
+
+    def take_wish(self) -> Wish:
+        """Return the wish that the ranks have sent with the latest step, once."""
+        wish = self._wish
+        self._wish = Wish.NOTHING
+        return wish
+
+    def continue_after(self, step: int) -> None:
+        """Count on from a checkpoint that all ranks have loaded."""
+        self.step = step
+        self.state.resumed_step = step
+        self._attach_buffers()
+        self.resume()
+
+    def end_epoch(self) -> None:
+        """Compare the replicas, since the script may be about to save and exit. Raises LoopError."""
+        if not self._is_open and self.registered.is_updated(is_new_iteration=True):
+            self._compare_replicas(ends_epoch=True)
+
+    def resume(self) -> None:
+        """Let all ranks prepare the next step alike, whichever steps they have sat out."""
+        self._must_prepare = True
+        self.registered.check_at = self.step
+
+    # -- a step -----------------------------------------------------------------------------------------------------
+
+    def open_step(self) -> None:
+        """Begin a step with a batch of the script's own, unless one is open."""
+        if not self.loop.is_between_passes:
+            self._open(self.state.rank)
+
+    def begin_batch(self, block: int | None, samples: int) -> bool:
+        """Begin an iteration of a shared loader. Return whether its gradient is needed."""
+        blocks = self.dealer.blocks
+        self._open(None if block is None else self.dealer.passes * blocks.per_epoch + block, block in blocks.discarded)
+        self._has_batch = block is not None
+        self._samples += samples
+        return not self.is_missed
+
+    def begin_part(self, part: Part) -> None:
+        """Begin a step with a fixed global batch. Raises LoopError if the script has begun one by itself."""
+        if self._is_open:
+            raise LoopError(
+                "the model was called with gradients outside `for batch in step`. Evaluate it within `torch.no_grad()`."
+            )
+        self._open(self.state.rank if part.batches else None, part=part)
+
+    def count_samples(self, samples: int) -> None:
+        self._samples += samples
+
+    def finish_step(self) -> None:
+        """Offer this rank's gradient, if it has one, and replace it by the mean, unless the loop gets extra work."""
+        steps = self.rank.steps
+        own = self._pass
+        self._pass = None
+        if own is None or not own.streamed:
+            steps.set_local_state(self.registered.encode_local())
+        if own is not None:
+            if own.streamed:
+                self._stopwatch.stop()
+            gradients = [parameter.grad for parameter in self.tensors.parameters]
+            own.metrics = own.metrics or self._describe_pass(is_streamed=False)
+            self._wait_for_device()
+            self._gradient.metrics = {"backward_s": self._stopwatch.read_s()} if own.streamed else {}
+            self._gradient.finish(gradients, self.tensors.get_buffers())
+            steps.votes.end(own)
+            self._overlaps = self.tensors.size_bytes >= OVERLAP_BYTES and not self._has_repeated_hooks
+        if (extra := steps.wait_for_step()) is not None:
+            self._begin_extra(extra)
+            return
+        result = steps.take_result()
+        self.tensors.apply(result, is_counted=self.state.rank in result.counted)
+        self._commit(result)
+
+    def sit_out_step(self, *, counts_as_zero: bool) -> None:
+        """Take part in a step without a gradient and without an update, which leaves this rank's state behind."""
+        steps = self.rank.steps
+        self._pass = None
+        steps.sit_out(counts_as_zero=counts_as_zero)
+        steps.wait_for_step()
+        self._commit(steps.take_result())
+        if self._pause > self.rank.admissions:
+            self.rank.pause(self._pause, dict, is_donor=False)
+
+    def _open(self, batch: int | None, is_retry: bool = False, part: Part | None = None) -> None:
+        if not self._is_open:
+            self.prepare_step()
+            self._is_open = True
+            self.skipping.begin_step()
+            self.loop.note_open_step()
+            self._gradient = LocalGradient(len(self.tensors.parameters))
+            self.state.position.wish = self.read_wish()
+            self.state.position.passes = self.dealer.passes
+            self._pass = self.rank.steps.begin(self._gradient, batch, is_retry, part)
+
+    def _begin_extra(self, extra: ExtraWork) -> None:
+        if extra.restarts:
+            self.tensors.module.zero_grad()
+            self.logged = {}
+            self._samples = 0
+        self._gradient = LocalGradient(len(self.tensors.parameters))
+        self._pass = self.rank.steps.begin_extra(self._gradient, extra)
+        self.loop.take_extra(extra)
+
+    def _commit(self, result: StepResult) -> None:
+        dealer = self.dealer
+        if self.step == 0 and self.loop.runs_body and 0 < len(dealer.drawn) - dealer.used <= MAX_PREFETCH:
+            dealer.unshared_because = "the loop takes a batch before it has used the previous one"
+        if dealer.unshared_because:
+            self.skipping.forbid(
+                f"{dealer.unshared_because}, so the loop at {find_line()} gets only this rank's batches"
+            )
+        dealer.commit(result.ranks, result.counted, result.begun)
+        self.position.end_step()
+        self.registered.forget_updates()
+        self.registered.local_states |= result.local_states
+        self.step += 1
+        self.metrics = self.metrics | average_logged(list(result.counted.values()))
+        self.logged = {}
+        self._has_batch = None
+        self._gradient = LocalGradient(0)
+        self._pause = result.pause
+        self._wish = result.wish
+        self._is_open = False
+        self._samples = 0
+        self.loop.take_result(result)
+
+    def _describe_pass(self, *, is_streamed: bool) -> dict[str, float]:
+        self.state.position.wish = self.read_wish()
+        metrics = {LOGGED + name: value for name, value in self._read_logged().items()}
+        metrics |= {"weight": 1.0, "samples": self._samples}
+        metrics |= {"passes": self.dealer.passes, "iterations": self.dealer.iterations}
+        metrics |= self.loop.describe_part(is_streamed=is_streamed)
+        return metrics | claim_names(metrics) if self.rank.may_be_replaced else metrics  # only an engine logs them
+
+    def _wait_for_device(self) -> None:
+        if self.tensors.device.type != "cpu":
+            wait_for_event(torch.accelerator.current_stream(self.tensors.device).record_event())
+
+    # -- the hooks --------------------------------------------------------------------------------------------------
+
+    def _begin_forward(self, forward: Any, args: Any, kwargs: Any, is_training: bool) -> Any:
+        if self.loop.is_between_passes or (not is_training and self._has_batch is None):
+            return None
+        self._open(self.state.rank)
+        if self._has_batch is False and self._pass is not None and self._set_aside is None:
+            self._set_aside = [parameter.grad for parameter in self.tensors.parameters]
+            self.tensors.module.zero_grad()
+        self.skipping.begin_forward(self.tensors.module)
+        return self.loop.begin_forward(forward, args, kwargs)
+
+    @torch.compiler.disable(recursive=False)  # type: ignore[untyped-decorator]
+    def _run_forward(self, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        return call_with_split_graphs(choose_bucket_bytes(self.tensors.size_bytes), forward, *args, **kwargs)
+
+    def _end_forward(self, forward: Any, args: Any, kwargs: Any, is_training: bool, outputs: Any) -> None:
+        if self.loop.is_between_passes or (not is_training and self._has_batch is None):
+            return
+        self.skipping.end_forward()
+        self.loop.end_forward(forward, args, kwargs, outputs)
+
+    def _on_gradient(self, number: int, parameter: Tensor) -> None:
+        if self._number != self.rank.steps.models:
+            return
+        if self.loop.is_between_passes:
+            raise LoopError(
+                "with BackupWorkers, `balance` needs exactly one backward pass for each batch, within `for batch in "
+                "step`. Add up the losses, including any regularizer, and call `backward` once."
+            )
+        super()._on_gradient(number, parameter)
+        self._open(self.state.rank)
+        own = self._pass
+        gradient = parameter.grad
+        if number == ANCHOR or own is None or gradient is None or self._set_aside is not None:
+            return
+        if gradient.is_sparse:
+            raise LoopError(f"the gradient of {self.tensors.names[number]} is sparse. Pass sparse=False to its layer.")
+        self._has_repeated_hooks |= self._reached[number] > 1
+        if self._has_repeated_hooks and own.streamed:
+            raise LoopError(
+                f"the gradient of {self.tensors.names[number]} changed after it was sent. Pass use_reentrant=False "
+                "to activation checkpointing."
+            )
+        if self._overlaps and self._owners[number].ends_step and not self._has_repeated_hooks:
+            if own.streamed is None:
+                self._wait_for_device()  # a rank is late if its kernels are, whenever they were launched
+                self._stopwatch = Stopwatch(self.tensors.device)
+                self.rank.steps.set_local_state(self.registered.encode_local())
+                self.rank.steps.votes.announce(own, self._describe_pass(is_streamed=True), self._gradient)
+            self._gradient.publish(number, gradient)
+
+    def _end_backward(self) -> None:
+        if self._set_aside is not None:
+            for parameter, gradient in zip(self.tensors.parameters, self._set_aside, strict=True):
+                parameter.grad = gradient
+        self._set_aside = None
+        self._has_batch = None
+        self.dealer.used += 1
+        self.loop.end_backward()
+
+    # -- the other ranks' replicas ----------------------------------------------------------------------------------
+
+    def _make_model(self) -> ExchangedModel:
+        tensors = self.tensors
+        return ExchangedModel(tensors.forms, tensors.size_bytes, tensors.device, self._quorum, self._max_lag)
+
+    def _describe(self) -> list[str]:
+        settings = f"model {self._number} with the quorum {self._quorum} and max_lag {self._max_lag}"
+        forms = zip(self.tensors.names, self.tensors.forms, strict=True)
+        return [settings, *(f"{name} of size {form.size} in {form.dtype}" for name, form in forms)]
+
+    def _connect_model(self, module: nn.Module) -> None:
+        """Make the latest model equal to the other ranks', and take part in the steps once all are there."""
+        collectives = self.rank.collectives
+        peer = self._peer
+        if peer is None:
+            ranks, differing = self.tensors.synchronize(collectives, self._describe()[0])
+            self.registered.shared.add(ModuleState(module, differing))
+            self.registered.start = project(self.tensors.parameters)
+            self._attach_buffers()
+            own = str(torch.initial_seed() % 2**32).encode()  # sent last, so that no step begins before all are ready
+            seed = int(collectives.run("BackupWorkers", lambda group, ranks: group.broadcast(own)))
+            if len(self.wrappers) == 1:
+                self.dealer = Dealer(self.state.world_size, ranks, seed)
+            return
+        is_last = len(self.wrappers) == peer.models
+        if is_last:
+            require_equal("its peer", peer.description, f"the new rank {self.state.rank}", self._describe())
+        self.registered.shared.add(ModuleState(module))
+        if is_last:
+            self._peer = None
+            self._attach_buffers()
+
+    def _attach_buffers(self) -> None:
+        buffers = {name: buffer.clone() for name, buffer in self.tensors.get_buffers().items()}
+        self._wait_for_device()
+        self.rank.steps.attach(self._make_model(), buffers, is_new=False)
+
+    def _receive_state(self) -> None:
+        rank = self.rank
+        self.state.wait(lambda: rank.received is not None, lambda: "")  # the others may be in a long evaluation
+        assert rank.received is not None
+        peer: Standing = self.registered.shared.receive(rank.received)
+        rank.received = None
+        rank.steps.comparison.is_mixed = peer.is_mixed
+        self.state.position.joins = peer.joins
+        self.registered.set_progress(peer.progress, self.state.rank)
+        self.state.resumed_step = peer.resumed_step
+        self.step = peer.step
+        self.epoch = peer.epoch
+        self.dealer = peer.dealer
+        self.metrics = peer.metrics
+        self.position.follow_enumeration(peer.enumerating)
+        self._enumerating = peer.enumerating
+        self._has_rehearsed_copy = True
+        self._peer = peer
+
+    def _admit_new_ranks(self) -> None:
+        if self._pause <= self.rank.admissions:
+            return
+        self._wish = Wish.NOTHING  # as on the new ranks; the next step brings it again
+        self._wait_for_device()
+        standing = Standing(
+            description=self._describe(),
+            models=len(self.wrappers),
+            step=self.step,
+            epoch=self.epoch,
+            joins=self.state.position.joins,
+            dealer=self.dealer,
+            metrics=self.metrics,
+            progress=self.registered.get_progress(),
+            enumerating=self._enumerating or [],
+            is_mixed=self.rank.steps.comparison.is_mixed,
+            resumed_step=self.state.resumed_step,
+        )
+        self.rank.pause(self._pause, partial(self.registered.shared.serialize, standing))
+
+    def _compare_replicas(self, *, ends_epoch: bool) -> None:
+        steps = self.rank.steps
+        batches = 0 if self.dealer.unshared_because else self.dealer.iterations + self.dealer.blocks.per_epoch
+        is_mixed = steps.comparison.is_mixed
+        checksum = self.registered.compute_checksum(
+            self.tensors, self.state.position.applied, batches, is_mixed=is_mixed
+        )
+        steps.publish_checksum(checksum._replace(ends_epoch=ends_epoch))
+
+    def _warn_of_copies(self) -> None:
+        if not self.rank.may_be_replaced or self.state.rank != self.dealer.ranks[0]:
+            return
+        objects = (*self.registered.shared.objects, *self.registered.local.objects)
+        others = (item for item in objects if not isinstance(item, ModuleState))
+        for name in self._copies.find_if_due(self.tensors.module, others):
+            self.state.warn(
+                f"`{name}` is a copy of the model that changes, but it is not registered, so a new rank would start "
+                "it again. Pass it to `model.register`, or make it part of the state that your framework saves"
+            )
+
+    def _rehearse_copy(self) -> None:
+        """Warn of what would make a replacement fail, long before one is needed."""
+        self._has_rehearsed_copy = True
+        if not self.rank.may_be_replaced or self.state.rank != self.dealer.ranks[0]:
+            return
+        risks = list(self.registered.list_risks())
+        if not (self.dealer.passes or self.position.knows_step or self.registered.local.objects):
+            risks.append(
+                f"the loop at {find_line()} would start from its beginning. Start it at `model.step`, or iterate over "
+                "`model.share(loader)`"
+            )
+        for risk in risks:
+            self.state.warn(f"a lost rank could not be replaced without a restart, because {risk}")

@@ -1,0 +1,515 @@
+"""AutoHAS with one lasting training of shared weights, whose steps also yield the policy's rewards."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from math import ceil, exp, log
+from random import Random
+from statistics import fmean, pstdev
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from ripieno._shared import behaviors
+from ripieno.orchestrator.engine.core.event_and_action_types import (
+    Counts,
+    Json,
+    Ref,
+    Row,
+    Work,
+    WorkerAvailability,
+    WorkResult,
+)
+from ripieno.orchestrator.engine.core.journaled_choices import POLICY, recall
+from ripieno.orchestrator.engine.spaces.architecture_parameters import MODEL
+from ripieno.orchestrator.engine.spaces.search_space import Config
+from ripieno.orchestrator.engine.spaces.space_discretization import Category, build_config
+from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.runtime.strategy.batch_assignment import Blocks
+from ripieno.orchestrator.search.autohas.strategy.autohas_base_strategy import (
+    FORWARD_COST,
+    PolicySearch,
+    compute_reward,
+)
+from ripieno.orchestrator.search.autohas.strategy.autohas_policy_metrics import compute_policy_metrics
+from ripieno.orchestrator.search.autohas.strategy.model_cost_limits import ModelCosts
+from ripieno.orchestrator.search.methods.autohas_policy import (
+    INACTIVE,
+    Cell,
+    Policy,
+    PolicySettings,
+    PolicyState,
+    Sample,
+)
+from ripieno.orchestrator.search.strategy.best_configuration_selection import (
+    FinalSelection,
+    FinalSelectionSettings,
+)
+from ripieno.orchestrator.search.strategy.chance_check import ChanceCheck
+from ripieno.orchestrator.train.strategy.sync_training import SyncTraining
+from ripieno.orchestrator.train.strategy.training_state import State as TrainingState
+
+WARM_UP = 0.15  # share of the shared training before the architecture policy starts to learn
+TIED = 0.55  # share during which the two best options of each decision stay equally probable
+EXPLORATION = 0.3  # default floor of the architecture policy, so that options that are behind keep being trained
+POLICY_DISTANCE = 24.0  # the architecture policy's learning rate times its number of updates
+TUNING_DISTANCE = 2.0  # the same product for the hyperparameter policy
+TUNING_SHARE, TUNING_UPDATES = 0.3, 40  # the hyperparameter policy's share of the cost, and its maximum updates
+DEFAULT_STEPS = 8000  # without a budget, the search costs one full training, but at least this many steps
+TIMED_GRADIENTS = 20  # gradients whose mean time first converts GPU-seconds to steps
+CORRECTIONS = 100  # of that conversion, per budget; each one makes the workers rebuild the learning rate schedule
+
+
+@dataclass(frozen=True, slots=True)
+class SupernetSettings:
+    """Settings of the search. The budget is the smallest of `trainings`, `steps` and `gpu_s` that is set.
+
+    Attributes:
+        architecture, tuning: The decisions about the model, and about numeric options of the optimizer.
+        final: Its `top` and `seeds` are upper bounds, lowered to one run or a third of the budget.
+        candidates: Rewards per policy update.
+        validation: Validation samples per reward.
+        horizon: Minimum number of steps on temporary weights.
+        learning_rate: That of the architecture policy. None derives it from the number of updates.
+        keeps_timing: Fit the shared training's length to the GPU-seconds that remain.
+    """
+
+    architecture: tuple[Category, ...]
+    tuning: tuple[Category, ...]
+    seed: int
+    final: FinalSelectionSettings
+    policy: PolicySettings
+    candidates: int
+    validation: int
+    horizon: int
+    learning_rate: float | None = None
+    trainings: float | None = None
+    steps: int | None = None
+    gpu_s: float | None = None
+    gpus: float = 0.0
+    keeps_timing: bool = True
+    costs: ModelCosts = field(default_factory=ModelCosts)
+
+
+class Plan(Struct):
+    """The division of the budget, in gradients at the base batch size."""
+
+    gradients: int
+    tuning_updates: int
+    horizon: int
+    top: int
+    seeds: int
+
+    def count_search_cost(self, candidates: int, scoring: float) -> float:
+        """Return the cost of the shared training and all rewards, given that of one reward."""
+        tuning = self.tuning_updates * candidates * (self.horizon + scoring)
+        return tuning + self.gradients * (1 + (1 - WARM_UP) * scoring)
+
+
+def count_training_cost(final: FinalSelectionSettings, blocks: Blocks, validation: int, batch_size: int) -> float:
+    """Return the cost in gradients of one ordinary training with its validations, of `validation` samples at most."""
+    validations = ceil(final.epochs / final.plan.every) * (final.plan.validation or validation)
+    return blocks.count_in_epochs(final.epochs) + FORWARD_COST * validations / batch_size
+
+
+def divide_budget(settings: SupernetSettings, total: float, limits: Sequence[float], scoring: float) -> Plan:
+    """Divide the smallest of `limits`, given the costs of one training and of one reward. Raises RunFailed."""
+    final = settings.final
+    runs = final.top * final.seeds
+    budget = min(limits, default=max(total, DEFAULT_STEPS) + runs * total)
+    runs = min(runs, max(1, int(budget / total / 3))) if limits else runs
+    top = min(final.top, runs)
+    search = budget - top * (runs // top) * total
+    updates, horizon = 0, settings.horizon
+    if settings.tuning:
+        per_update = TUNING_SHARE * search / settings.candidates
+        updates = max(1, min(TUNING_UPDATES, int(per_update / (horizon + scoring))))
+        horizon = max(horizon, int(per_update / updates - scoring))
+        search -= updates * settings.candidates * (horizon + scoring)
+    gradients = int(search / (1 + (1 - WARM_UP) * scoring))
+    if gradients < settings.candidates * (updates + 2):
+        raise RunFailed(
+            f"the budget of {budget:,.0f} steps is too small to both search and train the chosen model "
+            f"({total:,.0f} steps). Raise the budget (search.method.autohas.trainings, search.budget_steps or "
+            "search.budget_gpu_s), or set search.method to asha"
+        )
+    return Plan(gradients, updates, horizon, top, runs // top)
+
+
+class Rewards(Struct):
+    """One policy's progress. A reward of None stands for a candidate that diverged."""
+
+    updates: int = 0
+    pending: list[tuple[Cell, float | None, float]] = []  # cell, reward, log probability
+
+
+class State(Struct, rename={"feasible": "within", "final_selection": "finale"}):
+    """The state of `SupernetSearch`, apart from the training and the policies."""
+
+    plan: Plan | None = None
+    gradients: int = 0
+    timed_s: float = 0.0
+    timed: float = 0  # steps that took `timed_s`
+    spent: float = 0.0  # share of the GPU-seconds
+    architecture: Rewards = msgspec.field(default_factory=Rewards)
+    tuning: Rewards = msgspec.field(default_factory=Rewards)
+    widenings: int = 0
+    feasible: list[Cell] = []  # scored architectures within the cost limits
+    rows: int = 0
+    cost_steps: float = 0.0
+    now_s: float = 0.0
+    first_final_id: int | None = None
+    final_selection: FinalSelection = msgspec.field(default_factory=FinalSelection)
+
+
+class SupernetSearch(PolicySearch):
+    """Drives a `train` strategy on a supernet, then retrains the policy's favorites from scratch.
+
+    Each gradient is that of an architecture drawn from the policy. Before computing it, the worker scores the
+    architecture with a forward pass on validation data. A value of the optimizer is scored on temporary weights that
+    were stepped with it, and the shared training uses the policy's mean values.
+
+    Shared weights adapt to whichever option is drawn most, which would lock in an early lead. At first, the policy may
+    therefore drop bad options but not pick a winner. Booleans are exempt: a supernet whose connections keep switching
+    on and off learns too slowly to rank anything.
+
+    Short horizons favor large learning rates on new weights and tiny ones on trained weights. Optimizer values are
+    therefore scored over several steps and only during the warm-up, and the result is the policy's geometric mean
+    instead of its most likely value.
+
+    Source: Dong et al. 2020, arXiv:2006.03656. The warm-up and the cost penalty follow TuNAS, arXiv:2008.06120.
+    """
+
+    def __init__(self, settings: SupernetSettings, training: SyncTraining) -> None:
+        self.settings, self._training, self._base = settings, training, training.settings
+        self.policy = make_architecture_policy(settings.architecture, settings.policy)
+        self._tuner = Policy(settings.tuning, replace(settings.policy, beta1=0.0))
+        self._state = State()
+        training.extend_gradients(lambda seed: recall(POLICY, lambda: self._draw_subnet(seed)))
+
+    def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
+        state, training = self._state, self._training.state
+        if state.first_final_id is None:
+            return self._training.ask(idle)
+        works = state.final_selection.ask(training.next_id, training.step + 2, self.final_settings)
+        training.next_id += len(works)
+        return works
+
+    def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
+        state, rows = self._state, list[Row]()
+        state.now_s = max(state.now_s, *(completed.result.received_s for completed in results))
+        if state.first_final_id is not None:
+            for completed in (item for item in results if item.work.id >= state.first_final_id):
+                finals = state.final_selection.tell(completed, self.final_settings)
+                rows += [row._replace(step=row.step + self._training.state.step) for row in finals]
+            return rows
+        for completed in sorted(results, key=lambda item: item.work.id):
+            if completed.work.counts is Counts.QUORUM and completed.result.failure is None:
+                self._take_gradient(completed)
+        self._training.tell(results)
+        if self._training.state.final is not None:
+            self._confirm()
+        elif self._training.state.samples:
+            state.plan = state.plan or self._make_plan()
+            rows += [*self._update(self._tuner, state.tuning), *self._update(self.policy, state.architecture)]
+            self._configure_training()
+        return rows
+
+    def stop(self) -> None:
+        """End the shared training after the step in progress, and select the model."""
+        self._training.stop()
+
+    def save_worker_state(self) -> None:
+        if behaviors.saves_supernet_on_drain(self._base.behavior):
+            self._training.save_worker_state()
+
+    @property
+    def is_saving_worker_state(self) -> bool:
+        return self._state.first_final_id is None and self._training.is_saving_worker_state
+
+    def may_ask(self, worker: str) -> bool:
+        return self._state.first_final_id is None and self._training.may_ask(worker)
+
+    @property
+    def waits_for_retries(self) -> bool:
+        return self._training.waits_for_retries
+
+    @property
+    def excluded_until_s(self) -> Mapping[str, float]:
+        return self._training.excluded_until_s if self._state.first_final_id is None else {}
+
+    @property
+    def signals(self) -> Mapping[str, float]:
+        return self._training.signals
+
+    @property
+    def final_selection(self) -> FinalSelection:
+        return self._state.final_selection
+
+    @property
+    def updates(self) -> int:
+        """The number of updates of both policies."""
+        return self._state.rows
+
+    @property
+    def gradients(self) -> int:
+        """The number of gradients that trained the shared weights."""
+        return self._state.gradients
+
+    @property
+    def cost_steps(self) -> float:
+        """The cost of the shared training and all rewards, in gradients; see FORWARD_COST."""
+        return self._state.cost_steps
+
+    @property
+    def validation_samples(self) -> int:
+        """The current number of validation samples per reward."""
+        return min(self.settings.validation << self._state.widenings, self._training.state.samples["validation"])
+
+    @property
+    def final_settings(self) -> FinalSelectionSettings:
+        return replace(self.settings.final, top=self._plan.top, seeds=self._plan.seeds)
+
+    def list_live_refs(self) -> Iterable[Ref]:
+        return (
+            self._training.list_live_refs()
+            if self._state.first_final_id is None
+            else set(self._state.final_selection.list_live_refs())
+        )
+
+    @property
+    def state(self) -> tuple[State, TrainingState, PolicyState, PolicyState]:
+        return self._state, self._training.state, self.policy.state, self._tuner.state
+
+    @state.setter
+    def state(self, state: tuple[State, TrainingState, PolicyState, PolicyState]) -> None:
+        self._state, self._training.state, self.policy.state, self._tuner.state = state
+        if self._state.plan is not None:
+            self._configure_training()
+
+    # -- the budget ---------------------------------------------------------------------------------------------------
+
+    @property
+    def _plan(self) -> Plan:
+        assert self._state.plan is not None
+        return self._state.plan
+
+    def _count_forward(self, samples: int) -> float:
+        return FORWARD_COST * samples / self._base.batch_size
+
+    def _count_training(self) -> float:
+        training = self._training.state
+        return count_training_cost(
+            self.settings.final, training.blocks, training.samples["validation"], self._base.batch_size
+        )
+
+    def _list_budgets(self) -> list[float]:
+        """Return each budget in steps. Until gradients have been timed, GPU-seconds count as no budget."""
+        settings, state = self.settings, self._state
+        timed = settings.gpu_s and state.timed_s and settings.gpu_s * state.timed / (settings.gpus * state.timed_s)
+        if timed and settings.keeps_timing:
+            timed = state.cost_steps + max(0.0, 1 - state.spent) * timed
+        return list(
+            filter(None, (settings.trainings and settings.trainings * self._count_training(), settings.steps, timed))
+        )
+
+    def _make_plan(self) -> Plan:
+        """Divide the budget."""
+        if not self._training.state.samples["validation"]:
+            raise RunFailed(
+                "the search scores its candidates on validation samples, but Task.data returned none. Return a "
+                "validation split from Task.data"
+            )
+        scoring = self._count_forward(self.validation_samples)
+        return divide_budget(self.settings, self._count_training(), self._list_budgets(), scoring)
+
+    def _spend(self, share: float) -> None:
+        """Count a gradient's share of the GPU-seconds, and now and then fit the plan to the rest."""
+        state, plan = self._state, self._plan
+        before, state.spent = state.spent, state.spent + share
+        if state.gradients == TIMED_GRADIENTS:
+            state.plan = self._make_plan()
+        elif state.gradients > TIMED_GRADIENTS and int(CORRECTIONS * state.spent) > int(CORRECTIONS * before):
+            scoring = self._count_forward(self.validation_samples)
+            trials = (plan.tuning_updates - state.tuning.updates) * self.settings.candidates - len(state.tuning.pending)
+            reserved = plan.top * plan.seeds * self._count_training() + max(0, trials) * (plan.horizon + scoring)
+            left = min(self._list_budgets()) - state.cost_steps - reserved
+            plan.gradients = state.gradients + max(0, int(left / (1 + scoring)))
+
+    def _configure_training(self) -> None:
+        """Give the shared training its length, and the optimizer values that the policy favors."""
+        epochs = self._plan.gradients / self._training.state.blocks.per_epoch
+        tuned = recall(POLICY, self._average_tuning) if self.settings.tuning else {}
+        optimizer: Any = self.settings.final.plan.training.build_params(tuned)["optimizer"]
+        self._training.settings = replace(self._base, epochs=epochs, optimizer=optimizer)
+
+    def _average_tuning(self) -> Config:
+        """Return each optimizer value's mean under the policy: geometric if all its options are positive."""
+        config = {}
+        for number, decision in enumerate(self.settings.tuning):
+            options: Sequence[Any] = decision.options
+            forward, inverse = (log, exp) if min(options) > 0 else (float, float)
+            mean = inverse(
+                sum(p * forward(option) for p, option in zip(self._tuner.probabilities(number), options, strict=True))
+            )
+            config[decision.name] = float(f"{mean:.3g}")
+        return config
+
+    # -- drawing and scoring ------------------------------------------------------------------------------------------
+
+    def _draw_subnet(self, seed: int) -> Mapping[str, Json]:
+        """Return the additional parameters of a gradient: its architecture, and what to score."""
+        settings, state, plan = self.settings, self._state, self._plan
+        random, warm_up = Random(f"{settings.seed} subnet {seed}"), WARM_UP * plan.gradients
+        policy, cell = self.policy, self.policy.draw(random)
+        if state.gradients < warm_up:
+            cell = _enlarge(settings.architecture, cell, 1 - state.gradients / warm_up, random)
+        subnet: dict[str, Json] = {"model": self._build_arguments(cell)}
+        has_budget = not (settings.gpu_s and settings.keeps_timing) or state.gradients >= TIMED_GRADIENTS
+        if has_budget and state.tuning.updates < plan.tuning_updates * min(1.0, (state.gradients + 1) / warm_up):
+            common = Random(f"{settings.seed} tuning {state.tuning.updates}")
+            policy, cell = self._tuner, self._tuner.draw(random)
+            options = settings.final.plan.training.build_params(build_config(settings.tuning, cell))
+            batches = {"epoch": state.tuning.updates, "block": 0, "steps": plan.horizon}
+            subnet["scoring"] = {
+                **self._describe_scoring(state.tuning.updates),
+                "model": self._build_arguments(self.policy.draw(common)),
+                "optimizer": options["optimizer"],
+                "batches": {**batches, "batch_size": self._base.batch_size, "drop_last": self._base.drop_last},
+                "step": {**self._base.step, **{key: options[key] for key in options.keys() & {"micro_batch_size"}}},
+            }
+        elif state.gradients >= warm_up:
+            subnet["scoring"] = {
+                **self._describe_scoring(state.architecture.updates),
+                "costs": list(settings.costs.targets),
+            }
+        else:
+            return {"subnet": subnet}
+        return {"subnet": subnet, "drawn": [list(cell), policy.log_probability(cell)]}
+
+    def _build_arguments(self, cell: Cell) -> dict[str, Json]:
+        return self.settings.final.plan.training.build_model_arguments(build_config(self.settings.architecture, cell))
+
+    def _describe_scoring(self, update: int) -> dict[str, Json]:
+        """Return what the candidates of one update have in common."""
+        count, samples = self.validation_samples, self._training.state.samples["validation"]
+        start = Random(f"{self.settings.seed} validation {update}").randrange(samples - count + 1)
+        return {"metric": self.settings.final.plan.metric, "start": start, "count": count, "draw": update}
+
+    def _take_gradient(self, completed: WorkResult) -> None:
+        state, settings, metrics = self._state, self.settings, completed.result.metrics
+        params: Mapping[str, Any] = completed.work.params
+        scoring = params["subnet"].get("scoring", {})
+        cost = 1 + self._count_forward(scoring.get("count", 0)) + scoring.get("batches", {}).get("steps", 0)
+        state.gradients, state.cost_steps = state.gradients + 1, state.cost_steps + cost
+        if settings.gpu_s and settings.keeps_timing:
+            if "optimizer" not in scoring:  # steps on temporary weights are faster than the supernet's
+                state.timed, state.timed_s = state.timed + cost, state.timed_s + completed.result.computed_s
+            self._spend(completed.result.computed_s * settings.gpus / settings.gpu_s)
+        elif settings.gpu_s and not scoring and state.timed < TIMED_GRADIENTS:
+            state.timed, state.timed_s = state.timed + 1, state.timed_s + completed.result.computed_s
+            state.plan = self._make_plan() if state.timed == TIMED_GRADIENTS else state.plan
+        if scoring:
+            (cell, log_probability), is_tuning = params["drawn"], "optimizer" in scoring
+            reward = compute_reward(metrics, settings.final.plan, ModelCosts() if is_tuning else settings.costs)
+            if reward is not None and not is_tuning:
+                settings.costs.remember(state.feasible, tuple(cell), metrics, self.policy, settings.final.top)
+            (state.tuning if is_tuning else state.architecture).pending.append((tuple(cell), reward, log_probability))
+
+    def _update(self, policy: Policy, rewards: Rewards) -> Sequence[Row]:
+        """Take a step of a policy if it has enough rewards. Without any usable one, score on more samples instead."""
+        state, settings, plan = self._state, self.settings, self._plan
+        if len(rewards.pending) < settings.candidates:
+            return ()
+        pending, rewards.pending = rewards.pending, []
+        rewards.updates += 1
+        if not (known := [reward for _, reward, _ in pending if reward is not None]):
+            if policy is self.policy:
+                self._widen_validation()
+            return ()
+        values = [min(0.0, *known) if reward is None else reward for _, reward, _ in pending]
+        updates = (1 - WARM_UP) * plan.gradients / len(pending)
+        rate = settings.learning_rate or compute_policy_rate(updates)
+        policy.state.adam.learning_rate = rate if policy is self.policy else TUNING_DISTANCE / plan.tuning_updates
+        samples = [
+            Sample(cell, value, probability) for (cell, _, probability), value in zip(pending, values, strict=True)
+        ]
+        policy.update(samples)
+        if policy is self.policy and state.gradients < TIED * plan.gradients:
+            for number, decision in enumerate(policy.decisions):
+                if not all(isinstance(option, bool) for option in decision.options):
+                    policy.remove_lead(number)
+        state.rows += 1
+        is_last = plan.gradients - state.gradients < settings.candidates
+        metrics = {
+            "update": float(state.rows),
+            "reward": fmean(values),
+            "reward_sd": pstdev(values),
+            "diverged": 1 - len(known) / len(pending),
+            "cost_steps": state.cost_steps,
+            "searched": 1.0 if is_last else state.gradients / plan.gradients,
+            **compute_policy_metrics(self._tuner),
+            **compute_policy_metrics(self.policy),
+        }
+        return [Row(self._training.state.step, metrics)]
+
+    def _widen_validation(self) -> None:
+        if self.validation_samples == self._training.state.samples["validation"]:
+            metric = self.settings.final.plan.metric
+            raise RunFailed(f"no architecture has a finite validation {metric}. Check search.metric and Task.metrics")
+        self._state.widenings += 1
+
+    def _confirm(self) -> None:
+        state, training, final = self._state, self._training.state, self.final_settings
+        cells = self.settings.costs.list_finalists(state.feasible, self.policy, final.top)
+        configs = [{**build_config(self.settings.architecture, cell), **self._average_tuning()} for cell in cells]
+        state.first_final_id = training.next_id
+        state.final_selection = FinalSelection.start(
+            recall(POLICY, lambda: configs), training.samples, final, state.now_s
+        )
+        if final.checks_chance:
+            state.final_selection.chance_check = self._make_chance_check(state.final_selection.confirmation.configs[0])
+
+    def _make_chance_check(self, favorite: Config) -> ChanceCheck:
+        plan = self.settings.final.plan
+        trained = self._training.state.final
+        assert trained is not None
+        params: dict[str, Json] = {
+            "model": self._base.model,
+            "architecture": plan.training.build_model_arguments(favorite),
+        }
+        return ChanceCheck.create({"weights": trained.weights}, params, plan, self.validation_samples)
+
+
+def make_architecture_policy(decisions: Sequence[Category], settings: PolicySettings) -> Policy:
+    """Create a policy that learns from ranks and keeps exploring."""
+    return Policy(decisions, replace(settings, floor=settings.floor or EXPLORATION, ranked=True))
+
+
+def compute_policy_rate(updates: float) -> float:
+    """Return the architecture policy's default learning rate for this number of updates."""
+    return min(0.3, POLICY_DISTANCE / updates)
+
+
+def _enlarge(decisions: Sequence[Category], cell: Cell, probability: float, random: Random) -> Cell:
+    """Replace each numeric choice by its largest option with this probability.
+
+    Small options use a slice of the large ones' weights, so uniform draws would train them more and favor them.
+    """
+    enlarged, parents = list(cell), {decision.parent for decision in decisions}
+    for number, decision in enumerate(decisions):
+        options: Sequence[Any] = decision.options
+        is_size = number not in parents and all(isinstance(option, int | float) for option in options)
+        if is_size and cell[number] != INACTIVE and random.random() < probability:
+            enlarged[number] = options.index(max(options))
+    return tuple(enlarged)
+
+
+def split_decisions(decisions: Sequence[Category]) -> tuple[tuple[Category, ...], tuple[Category, ...]]:
+    """Split decisions into those about the model and the others. Conditional ones must stay within the model."""
+    indices = [number for number, decision in enumerate(decisions) if decision.name.startswith(MODEL)]
+    selected = (decisions[number] for number in indices)
+    model = (item if item.parent is None else replace(item, parent=indices.index(item.parent)) for item in selected)
+    return tuple(model), tuple(decision for decision in decisions if not decision.name.startswith(MODEL))

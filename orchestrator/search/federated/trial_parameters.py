@@ -1,0 +1,37 @@
+"""The work parameters of federated trials."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from ripieno._shared import behaviors
+from ripieno.orchestrator.engine.core.event_and_action_types import Json
+from ripieno.orchestrator.engine.spaces.search_space import Config
+from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
+from ripieno.orchestrator.search.federated.spec_validation import has_proxy_rule
+from ripieno.orchestrator.spec import Spec
+
+
+@dataclass(frozen=True, slots=True)
+class FederatedTrialSettings(TrialSettings):
+    """Settings whose `options` hold the `federate` section. The worker applies the configuration to it."""
+
+    def build_params(self, config: Config) -> dict[str, Json]:
+        arguments = {name: value for name, value in config.items() if name.startswith("model.")}
+        size = config.get("federate.local.batch_size", self.batch_size)
+        return {**TrialSettings.build_params(self, arguments), "batch_size": size, "config": dict(config)}
+
+
+def build_federated_settings(spec: Spec) -> FederatedTrialSettings:
+    """Return the settings that the trials of a federated search share."""
+    search, federate = spec.search, spec.federate
+    assert search is not None and federate is not None  # noqa: PT018
+    ungrouped = {"together"} if federate.group_size == 1 else None  # a trial treats 1 and `auto` alike
+    options: dict[str, Json] = {
+        "federate": federate.model_dump(mode="json", exclude_defaults=True, exclude=ungrouped),
+        "tested": search.method.name == "grid",
+    }
+    if options["tested"] and behaviors.measures_targets_on_test_split(spec.behavior) and has_proxy_rule(spec):
+        options["tests_segments"] = True
+    local = federate.local
+    return FederatedTrialSettings(local.optimizer.settings, local.batch_size, options, search.build_arguments)

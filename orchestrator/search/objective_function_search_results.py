@@ -1,0 +1,191 @@
+"""The table, plots, nested MLflow runs and summary of a search over a function or command."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+
+from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
+from ripieno.orchestrator.engine.core.objective_function_trial_requests import SECONDS
+from ripieno.orchestrator.engine.spaces.trial_score import WORST
+from ripieno.orchestrator.engine.tensor_store.saved_checkpoints import CheckpointReplaced, copy_saved_checkpoint
+from ripieno.orchestrator.runtime.models.trial_table_rows import (
+    TRIALS,
+    TrialRow,
+)
+from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
+from ripieno.orchestrator.search.failed_leaders import (
+    find_failed_leaders,
+    summarize_failed_leaders,
+    tag_failed_leaders,
+)
+from ripieno.orchestrator.search.results.ended_trials import build_trial_run
+from ripieno.orchestrator.search.strategy.objective_function_search import ObjectiveTrials
+from ripieno.orchestrator.search.strategy.search_limits import warn_of_failed_majority
+from ripieno.orchestrator.search.strategy.trial_records import Status, count_causes
+from ripieno.orchestrator.search.trial_settings_and_results import (
+    format_config,
+    get_search_section,
+    summarize_front,
+)
+from ripieno.orchestrator.search.trials.shared_paths import describe_shared_paths
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.tracking.failure_tags import tag_failed_trials
+
+RESULT_MODULES = (
+    "ripieno.orchestrator.search.results.tables",
+    "matplotlib.figure",
+    "matplotlib.backends.backend_agg",
+    "sklearn.ensemble",  # for the importances
+)
+
+
+def list_warnings(strategy: Strategy) -> Sequence[str]:
+    assert isinstance(strategy, ObjectiveTrials)
+    state = strategy.progress
+    return [*state.warnings, state.changed_state] if state.changed_state else state.warnings
+
+
+def write_objective_results(finished: FinishedRun) -> Results:
+    """Write the table and the plots of a search that is done or has failed."""
+    from ripieno.orchestrator.search.results.tables import (
+        SearchObjectives,
+        estimate_importance,
+        write_importance,
+        write_trial_files,
+    )
+
+    strategy, search, folder = finished.strategy, get_search_section(finished.spec), finished.files.results
+    assert isinstance(strategy, ObjectiveTrials)
+    state, rows = strategy.progress, _build_rows(strategy, search.keep)
+    folder.mkdir(exist_ok=True)
+    best = sorted((row for row in rows if row.rank), key=lambda row: row.rank or 0)
+    lost = []
+    for row in best:
+        if saved := state.checkpoints.get(row.trial):
+            target = finished.files.locate_trial_checkpoint(row.trial)
+            try:
+                copy_saved_checkpoint(finished.spec.storage, finished.files, saved.ref, target)
+            except CheckpointReplaced:
+                if not target.is_dir():  # otherwise an engine was killed after it had written the results
+                    lost.append(("warning", f"the checkpoint of trial {row.trial} is missing from the run's values"))
+    objectives = SearchObjectives(search.metric, search.direction, search.objectives)
+    write_trial_files(rows, objectives, best[0].trial if best else -1, folder)
+    write_importance(estimate_importance(search, list(state.trials.values())), folder)
+    tracked = [] if finished.spec.tracking.trial_runs == "none" else best
+    children = [build_trial_run(strategy, row.trial, is_kept=True) for row in tracked]
+    trials_folder = finished.files.path / "trials"
+    tags = tag_failed_trials({row.trial: row.cause for row in rows if row.status != Status.STOPPED})
+    summary = [*_summarize_trials(strategy, rows), *lost]
+    if not search.has_metric:
+        summary.append(("chosen", "none, because the sweep has no metric. The table has the logged metrics"))
+    elif best:
+        chosen = best[0]
+        leaders = find_failed_leaders(state.trials, chosen.trial, search.direction)
+        tags |= {"ripieno.chosen_trial": str(chosen.trial), "ripieno.chosen": json.dumps(chosen.config)}
+        tags |= tag_failed_leaders(leaders)
+        summary += _summarize_choice(rows, chosen, search.metric, trials_folder / str(chosen.trial))
+        summary += _summarize_confirmation(strategy)
+        summary += summarize_failed_leaders(leaders)
+    if state.changed_state:
+        summary.append(("warning", state.changed_state))
+    if shared := describe_shared_paths(trials_folder, str(Path.cwd())):
+        summary.append(("warning", shared))
+    return Results(
+        children,
+        tags,
+        [*summary, *describe_sweep_seed(finished.spec), ("table", f"results/{TRIALS} in the run's folder")],
+    )
+
+
+def describe_sweep_seed(spec: Spec) -> Pairs:
+    """Return a row on how to get new values, which W&B draws for each sweep."""
+    search = get_search_section(spec)
+    if search.wandb is None or search.method.name == "grid" or search.extends:
+        return []
+    fix = f"pass --set seed={spec.seed + 1} or --set search.extends=RUN"
+    return [("seed", f"{spec.seed}, so each run of this sweep draws the same random values. For new ones, {fix}")]
+
+
+def _build_rows(strategy: ObjectiveTrials, keep: int) -> list[TrialRow]:
+    ranks = {number: rank for rank, number in enumerate(strategy.list_best(keep), start=1)}
+    return build_objective_rows(strategy, strategy.progress.trials, ranks)
+
+
+def build_objective_rows(
+    strategy: ObjectiveTrials, numbers: Iterable[int], ranks: Mapping[int, int] = {}
+) -> list[TrialRow]:
+    """Return the rows of some trials."""
+    state = strategy.progress
+    trials = {number: state.trials[number] for number in numbers}
+    return [
+        TrialRow(
+            trial=number,
+            rank=ranks.get(number),
+            status=trial.status,
+            value=strategy.to_value(trial.score) if trial.score > WORST else None,
+            epochs=trial.epochs,
+            seconds=trial.seconds,
+            worker=trial.worker,
+            began_s=trial.began_s,
+            ended_s=trial.ended_s,
+            config=trial.config,
+            points=trial.points,
+            cause=trial.cause,
+            objectives={
+                name: {SECONDS: trial.seconds, **trial.others}.get(name) for name in strategy.settings.objectives
+            },
+            on_front=number in state.front,
+            metrics=trial.others,
+            distributions=trial.distributions,
+            attributes=trial.attributes,
+            optuna=trial.optuna,
+            is_infeasible=trial.is_infeasible,
+            repeats=trial.repeats,
+        )
+        for number, trial in trials.items()
+    ]
+
+
+def _summarize_trials(strategy: ObjectiveTrials, rows: Sequence[TrialRow]) -> Pairs:
+    state = strategy.progress
+    counts = ", ".join(f"{count:,} {status}" for status, count in sorted(Counter(row.status for row in rows).items()))
+    causes = count_causes(state.trials.values(), (Status.FAILED, Status.DIVERGED))
+    if infeasible := sum(row.is_infeasible for row in rows):
+        counts += f"; {infeasible:,} violate a constraint"
+    if strategy.settings.earlier:
+        counts += f"; {len(rows) - len(strategy.settings.earlier):,} of them new"
+    return [
+        ("trials", f"{len(rows):,}: {counts}{f'; ended by {state.ended_by}' if state.ended_by else ''}"),
+        *(("" if number else "failed trials", cause) for number, cause in enumerate(causes)),
+        *warn_of_failed_majority([row.status for row in rows]),
+    ]
+
+
+def _summarize_confirmation(strategy: ObjectiveTrials) -> Pairs:
+    state, means = strategy.progress, strategy.confirmed_scores
+    finalists = [] if strategy.steering.skips_confirmation else state.finalists
+    summary: list[tuple[str, str]] = []
+    for finalist in finalists:
+        result = "no mean, because not all finished"
+        if finalist.trial in means:
+            result = f"mean {strategy.settings.metric} {strategy.to_value(means[finalist.trial]):.4g}"
+        repeats = f"repeated as {finalist.repeats[0]} to {finalist.repeats[-1]}"
+        summary.append(("" if summary else "confirmation", f"trial {finalist.trial}, {repeats}: {result}"))
+    if means and all(len({state.trials[n].score for n in finalist.repeats}) == 1 for finalist in finalists):
+        fix = "If your code sets its own seed, take it from ripieno.get_trial().seed or $RIPIENO_SEED"
+        summary.append(("warning", f"all seeds of search.confirm gave the same results. {fix}"))
+    return summary
+
+
+def _summarize_choice(rows: Sequence[TrialRow], chosen: TrialRow, metric: str, folder: Path) -> Pairs:
+    summary = [("chosen", f"trial {chosen.trial}, {metric} {chosen.value:.4g}"), ("", format_config(chosen.config))]
+    if any(folder.glob("*")):
+        summary.append(("its files", f"trials/{chosen.trial} in the run's folder"))
+    values = [row.value for row in rows if row.value is not None]
+    if len(values) > 1 and len(set(values)) == 1:
+        why = f"all {len(values):,} trials have the same {metric}; check that the hyperparameters reach your code"
+        summary.append(("warning", why))
+    return [*summary, *summarize_front(rows, metric)]

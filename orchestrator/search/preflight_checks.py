@@ -1,0 +1,227 @@
+"""Preflight checks of `search`: model arguments, model construction and optimizer options across the space."""
+
+from __future__ import annotations
+
+import json
+import warnings
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+
+from ripieno._shared import behaviors
+from ripieno.orchestrator.engine.spaces.architecture_parameters import list_covering_architectures
+from ripieno.orchestrator.engine.spaces.search_space import Space
+from ripieno.orchestrator.engine.spaces.space_discretization import cover_options, discretize
+from ripieno.orchestrator.engine.spaces.space_parsing import read_space, walk_parameters
+from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
+from ripieno.orchestrator.errors import RipienoError
+from ripieno.orchestrator.runtime.strategy.batch_assignment import Blocks, count_blocks_per_epoch
+from ripieno.orchestrator.runtime.strategy.learning_rate_scaling import count_schedule_steps
+from ripieno.orchestrator.runtime.verb.check_initial_weights import check_start
+from ripieno.orchestrator.runtime.verb.check_optimizer import check_scheduler, find_invalid_option, find_optimizer_error
+from ripieno.orchestrator.runtime.verb.verb_interface import StageDryRun, get_distributed_trainer
+from ripieno.orchestrator.search.autohas.autohas_warnings import warn_of_short_trainings, warn_of_unused_autohas_options
+from ripieno.orchestrator.search.autohas.weight_sharing_checks import check_sliceable
+from ripieno.orchestrator.search.constraint_validation import apply_constraints, warn_of_unknown_choices
+from ripieno.orchestrator.search.earlier_search import build_scope, count_trials, resolve_earlier_search
+from ripieno.orchestrator.search.federated.spec_validation import check_federated_search, plan_federated_dry_run
+from ripieno.orchestrator.search.spec_validation import is_valid_value, uses_supernet, validate_sampling
+from ripieno.orchestrator.spec.search_section import Search
+from ripieno.orchestrator.spec.top_level_schema import Spec
+from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys
+from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
+from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.training.training_loop_options import LoopOptions, encode_options
+
+if TYPE_CHECKING:
+    from ripieno.trainers import Context, Task
+    from ripieno.trainers.dry_run import DryRunPlan
+
+SPACE: Keys = ("search", "space")
+
+BUDGET_S = 5.0
+"""Time budget for constructing models. The rest fail in their trials, if at all."""
+
+ARGUMENT_ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError)
+"""Exceptions that indicate a wrong argument. Others may be caused by the meta device."""
+
+
+def get_trial_defaults(search: Search) -> TrialSettings:
+    """Return the training settings that all trials share."""
+    optimizer, trainer = search.optimizer.settings, search.trainer.settings if search.trainer else None
+    options = {name: value for name, value in encode_options(search, LoopOptions).items() if name != "batch_size"}
+    if (schedule := search.learning_rate_schedule) is not None:
+        settings = {"name": schedule.name, **schedule.options}
+        options["schedule"] = {"settings": settings, "per": schedule.per, "epochs": search.epochs}
+    return TrialSettings(optimizer, search.batch_size, options, search.build_arguments, trainer)
+
+
+def check_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
+    """Try each choice and each end of a range once. Cost: 0.3 ms and one meta-device model each."""
+    search = spec.search
+    assert search is not None
+    space, faults = read_space(search.space)
+    if faults:
+        return
+    space = apply_constraints(spec, space)
+    warn_of_unknown_choices(space)
+    warn_of_unused_autohas_options(search, space)
+    locations: dict[str, Keys] = {
+        parameter.name: (*SPACE, *keys) for keys, parameter in reversed([*walk_parameters(space)])
+    }
+    message: set[str] = set()
+    checked: set[str] = set()
+    for _, config in cover_options(discretize(space, 2)):
+        settings = get_trial_defaults(search).build_params(config)["optimizer"]
+        assert isinstance(settings, Mapping)
+        if not (isinstance(lr := settings["lr"], int | float) and lr > 0):  # already reported
+            settings = {**settings, "lr": search.optimizer.lr}
+        if not isinstance(settings["name"], str):
+            continue
+        if (text := json.dumps(settings, sort_keys=True)) in checked:
+            continue
+        checked.add(text)
+        if why := find_optimizer_error(settings):
+            name = find_invalid_option(settings, why)
+            keys = locations.get(f"optimizer.{name}", ("search", "optimizer", name))
+            if why not in message:
+                yield Violation((keys, ("search", "optimizer")), f"{format_keys(keys)}: {why}")
+            message.add(why)
+    if (schedule := search.learning_rate_schedule) is not None:
+        per_epoch = (
+            1
+            if context is None
+            else count_blocks_per_epoch(context.samples(Split.TRAIN), search.batch_size, search.drop_last)
+        )
+        steps = count_schedule_steps(schedule.per, Blocks(per_epoch).count_in_epochs(search.epochs), per_epoch, 1)
+        yield from check_scheduler("search", schedule, search.optimizer, steps - 1)
+    if context is not None:
+        warn_of_short_trainings(search, space, context)
+        yield from check_search_models(context.task, get_trial_defaults(search), space)
+        yield from _check_weight_sharing(spec, search, space, context.task)
+    if spec.federate is not None:
+        yield from check_federated_search(spec, context)
+    yield from check_earlier_search(spec, search)
+    if search.start is not None:
+        yield from check_start(spec, search.start, context)
+
+
+def _check_weight_sharing(spec: Spec, search: Search, space: Space, task: Task) -> Iterator[Violation]:
+    if (options := search.autohas) is None or not behaviors.slices_packed_weights(spec.behavior):
+        return
+    decisions = discretize(space, options.values)
+    if uses_supernet(spec) or options.resolve_weights(decisions) != "fresh":
+        yield from check_sliceable(task, list_covering_architectures(decisions, get_trial_defaults(search)))
+
+
+def check_earlier_search(spec: Spec, search: Search) -> Iterator[Violation]:
+    """Check that the trials of `extends` or `start_from` can be used, and leave something to try."""
+    if not (search.extends or search.start_from) or any(validate_sampling(spec)):
+        return
+    keys = ("search", "extends" if search.extends else "start_from")
+    try:
+        scope = build_scope(resolve_earlier_search(spec, warns=False))
+        if search.is_optuna or count_trials(search, scope):
+            return
+        why = (
+            f"{search.extends} has tried every configuration; widen search.space, or list failed ones in search.enqueue"
+        )
+    except RipienoError as error:
+        why = str(error).removeprefix(f"{format_keys(keys)}: ")
+    yield Violation((keys, ("search", "space")), f"{format_keys(keys)}: {why}" + "." * (why[-1] not in ".?"))
+
+
+def plan_dry_run(spec: Spec) -> StageDryRun | None:
+    """Plan the first configuration, then each one with a different model, optimizer or batch size."""
+    from ripieno.trainers.dry_run import DryRunPlan
+
+    if spec.federate is not None:
+        return plan_federated_dry_run(spec)
+    assert spec.search is not None
+    search = spec.search
+    first = DryRunPlan(
+        model={**search.pick_example_model(), **search.build_arguments},
+        trained_splits=(Split.TRAIN,),
+        evaluated_splits=(*([Split.TRAIN] if search.folds else []), Split.VALIDATION, Split.TEST),
+        batch_size=min(search.micro_batch_size or search.batch_size, search.batch_size),
+        offloaded=0 if search.trainer is None else search.trainer.offloaded_copies,
+        trainer=get_distributed_trainer(spec),
+        optimizers={"optimizer": search.optimizer.settings},
+    )
+    space, faults = read_space(search.space)
+    categories = discretize(space, 2) if not faults else ()
+    constrained = apply_constraints(spec, space)
+    seen, extra_plans = {_make_config_key(first)}, {}
+    for number, config in cover_options(categories):
+        if not (all(is_valid_value(name, value) for name, value in config.items()) and constrained.allows(config)):
+            continue  # already reported, or excluded by a constraint
+        params: Mapping[str, Any] = get_trial_defaults(search).build_params(config)
+        optimizers = {"optimizer": params["optimizer"]}
+        plan = replace(
+            first,
+            model=params["model"],
+            batch_size=min(search.micro_batch_size or params["batch_size"], params["batch_size"]),
+            optimizers=optimizers,
+            evaluated_splits=(),
+        )
+        if (key := _make_config_key(plan)) not in seen:
+            seen.add(key)
+            name = categories[number].name
+            extra_plans[f"{name}={config[name]!r}"] = plan
+    return StageDryRun(
+        first, {"optimizer": ("search", "optimizer")}, ((("search",), search),), extra_plans, tuple(search.objectives)
+    )
+
+
+def _make_config_key(plan: DryRunPlan) -> str:
+    """Return a key that is equal for configurations that need not both be tried."""
+    return json.dumps([plan.model, plan.batch_size, plan.optimizers["optimizer"]["name"]], sort_keys=True)
+
+
+def check_search_models(task: Task, training: TrialSettings, space: Space) -> Iterator[Violation]:
+    """Yield an error for each choice or range end under `model` that the task's model() rejects.
+
+    Models are built on torch's meta device, which has shapes but no weights. Limitations of that device are ignored.
+    Cost: one call of model() for each value.
+    """
+    from ripieno.trainers.tasks.task_loading import require_model_arguments
+
+    keys: list[Keys] = [("search", "space", *path) for path, _ in walk_parameters(space)]
+    searched = {str(path[-1]).split(".")[1] for path in keys if str(path[-1]).startswith("model.")}
+    try:
+        require_model_arguments(task, {*strip_freeze_patterns(training.model), *searched})
+    except (Exception, SystemExit):  # already reported
+        return
+    categories = discretize(space, 2)
+    checked: set[str] = set()
+    start_s = monotonic()
+    for number, config in cover_options(categories):
+        if monotonic() - start_s > BUDGET_S:
+            return
+        name, arguments = categories[number].name, training.build_model_arguments(config)
+        if (
+            not name.startswith("model.")
+            or not space.allows(config)
+            or (text := json.dumps(arguments, sort_keys=True)) in checked
+        ):
+            continue
+        checked.add(text)
+        if raised := _try_model(task, arguments):
+            call = f"{type(task).__name__}.model({name.removeprefix('model.')}={config[name]!r})"
+            yield Violation((keys[number], ("task",)), f"{format_keys(keys[number])}: {call} raises {raised}.")
+
+
+def _try_model(task: Task, arguments: Mapping[str, Any]) -> str:
+    """Return the exception that model() raises for these arguments, or ""."""
+    import torch
+
+    try:
+        with torch.device("meta"), warnings.catch_warnings(action="ignore"):
+            task.model(**strip_freeze_patterns(arguments))
+    except ARGUMENT_ERRORS as error:
+        description = f"{type(error).__name__}: {' '.join(str(error).split())}".rstrip(".")
+        return "" if "meta" in description else description
+    except Exception:  # not certainly the user's error
+        return ""
+    return ""

@@ -1,0 +1,141 @@
+"""The nested MLflow runs of a search, as its trials run and end."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping
+
+from ripieno._shared import behaviors
+from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
+from ripieno.orchestrator.engine.spaces.trial_score import WORST
+from ripieno.orchestrator.runtime.models.trial_table_rows import format_config_value
+from ripieno.orchestrator.runtime.result_files.final_results_payload import STATUS
+from ripieno.orchestrator.search.strategy.objective_function_search import ObjectiveTrials
+from ripieno.orchestrator.search.strategy.trial_records import Status, Trial
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.tracking import ChildRun
+from ripieno.orchestrator.tracking.failure_tags import CAUSE
+
+BACKLOG_LIMIT = 100
+"""The most trials that the end of a search waits for in the default database, which takes about 30 per second."""
+
+
+class TrialSource(ABC):
+    """A `ChildSource` of trials. One that is continued is listed again when it ends again.
+
+    A paused trial does not count as ended, because its configuration may change and MLflow's parameters cannot.
+    Cost: O(running trials) per call of `list_ended`.
+    """
+
+    backlog_limit: int | None = None
+
+    def __init__(self, first: int) -> None:
+        self._seen = first
+        self._running: set[int] = set()
+
+    def list_ended(self, *, is_over: bool) -> list[int]:
+        numbers = {*self._running, *range(self._seen, len(self._trials))}
+        self._seen = len(self._trials)
+        self._running = {n for n in (*numbers, *self._list_active()) if not self._has_ended(n)}
+        if not is_over:
+            self._running.update(filter(self._is_paused, numbers))
+        return sorted(numbers - self._running)
+
+    def describe(self, number: int) -> ChildRun | None:
+        return self._build_run(number) if self._has_ended(number) else None
+
+    def describe_running(self) -> list[ChildRun]:
+        children = []
+        for number in sorted(self._running & self._trials.keys()):
+            trial = self._trials[number]
+            names = {*self._list_fixed(trial)}
+            params = {name: format_config_value(value) for name, value in trial.config.items() if name in names}
+            tags = {STATUS: Status.RUNNING.value}
+            children.append(ChildRun(f"trial-{number}", f"trial {number}", params, [], trial.began_s, tags=tags))
+        return children
+
+    def _has_ended(self, number: int) -> bool:
+        trial = self._trials.get(number)
+        return trial is not None and trial.status is not Status.RUNNING
+
+    @property
+    @abstractmethod
+    def _trials(self) -> Mapping[int, Trial]: ...
+
+    @abstractmethod
+    def _list_active(self) -> Iterable[int]: ...
+
+    @abstractmethod
+    def _is_paused(self, number: int) -> bool: ...
+
+    @abstractmethod
+    def _list_fixed(self, trial: Trial) -> Iterable[str]:
+        """Return the names of a running trial's parameters that will not change."""
+
+    @abstractmethod
+    def _build_run(self, number: int) -> ChildRun: ...
+
+
+class EndedTrials(TrialSource):
+    """The trials of a function or command."""
+
+    def __init__(self, spec: Spec, strategy: ObjectiveTrials) -> None:
+        super().__init__(len(strategy.settings.earlier))
+        self._strategy = strategy
+        self._is_tune = bool(spec.search and spec.search.advisor == "tune")
+        self._is_optuna = bool(spec.search and spec.search.is_optuna) and not self._is_tune
+        is_default = spec.tracking.trial_runs == "auto" and spec.tracking.uri is None
+        self.backlog_limit = BACKLOG_LIMIT if is_default else None
+
+    @property
+    def _trials(self) -> Mapping[int, Trial]:
+        return self._strategy.progress.trials
+
+    def _list_active(self) -> Iterable[int]:
+        return self._strategy.progress.active
+
+    def _is_paused(self, number: int) -> bool:
+        return self._strategy.is_paused(number)
+
+    def _list_fixed(self, trial: Trial) -> Iterable[str]:
+        advisor = getattr(self._strategy, "advisor", None)
+        may_change = self._strategy.settings.needs_checkpoints or getattr(advisor, "changes_configs", self._is_tune)
+        return () if may_change else trial.distributions if self._is_optuna else trial.config
+
+    def _build_run(self, number: int) -> ChildRun:
+        return build_trial_run(self._strategy, number)
+
+
+def watch_trials(spec: Spec, strategy: Strategy) -> EndedTrials | None:
+    """Return the source of nested runs if every trial gets one. By default, a command creates its own."""
+    assert isinstance(strategy, ObjectiveTrials)
+    choice = spec.tracking.trial_runs
+    logs_all = choice == "all" or (choice == "auto" and not spec.runs_command)
+    return EndedTrials(spec, strategy) if logs_all else None
+
+
+def build_trial_run(strategy: ObjectiveTrials, number: int, *, is_kept: bool = False) -> ChildRun:
+    """Return a trial's nested run. The status of a kept trial is final, so it is also a parameter."""
+    trial = strategy.progress.trials[number]
+    metric = strategy.settings.metric
+    value = strategy.to_value(trial.score)
+    last = round(trial.epochs)
+    metrics = [(metric, reported, round(step)) for step, reported in trial.points]
+    if trial.score > WORST and metrics[-1:] != [(metric, value, last)]:
+        last += bool(metrics)
+        metrics.append((metric, value, last))
+    if behaviors.logs_reported_curves(strategy.settings.behavior) and number >= len(strategy.settings.earlier):
+        del metrics[:-1]  # its worker has logged the curves
+    metrics += [(name, other, last) for name, other in trial.others.items()]
+    params = {"status": trial.status.value} if is_kept else {}
+    params |= {name: format_config_value(chosen) for name, chosen in trial.config.items()}
+    return ChildRun(
+        f"trial-{number}",
+        f"trial {number}",
+        params,
+        metrics,
+        trial.began_s,
+        max(trial.began_s, trial.ended_s),
+        outcome="failed" if trial.status in (Status.FAILED, Status.DIVERGED) else "done",
+        tags={STATUS: trial.status.value, CAUSE: trial.cause},
+    )

@@ -1,0 +1,251 @@
+"""The values outside an objective that a trial changes, although no other process can see the change."""
+
+from __future__ import annotations
+
+import dis
+import re
+import sys
+import sysconfig
+from argparse import Namespace
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import cache, partial
+from inspect import getattr_static
+from itertools import count, islice, pairwise
+from numbers import Integral, Number
+from pathlib import Path
+from types import CellType, CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType, SimpleNamespace
+from typing import Any, NamedTuple
+
+from ripieno.orchestrator.runtime.user_code.import_path import INSTALLED
+
+MAX_VALUES = 2000
+"""The number of watched values. Those nearest to the objective come first."""
+
+MAX_ITEMS, MAX_ELEMENTS = 32, 4096
+"""The watched items of a container, and the watched elements of an array."""
+
+_ABSENT = object()
+_CACHE_NAME = re.compile("cache|memo(?!ry)", re.IGNORECASE)
+_TESTS = ("POP_JUMP", "JUMP_IF", "TO_BOOL", "CONTAINS_OP", "UNARY_NOT")
+_WRAPPED = ("func", "__wrapped__")
+
+
+class _Watched(NamedTuple):
+    """A value as it was before the first trial. `name` is the last identifier in its `path`."""
+
+    path: str
+    name: str
+    read: Callable[[], Any]
+    value: Any
+    summary: Any
+
+
+class ObjectiveState:
+    """The variables, attributes and items that an objective's own code can reach. Libraries' objects are not entered.
+
+    Cost: independent of the size of the data, none of which is copied.
+    """
+
+    def __init__(self, objective: Callable[..., Any]) -> None:
+        self._watched: list[_Watched] = []
+        self._names: set[str] = set()  # the identifiers in the code
+        self._assigned: set[str] = set()  # the attributes that it sets
+        self._tested: set[str] = set()  # as in `if data is None` and `if key not in loaded`
+        self._owners: list[tuple[str, Any, set[str]]] = []  # objects, with their watched attributes
+        self._queue: deque[tuple[str, str, Any]] = deque([("", "", objective)])
+        self._package = _find_package(objective)
+        entered: dict[int, Any] = {}
+        while self._queue:
+            path, name, value = self._queue.popleft()
+            if id(value) not in entered:
+                entered[id(value)] = value
+                with suppress(Exception):  # the user's objects may raise anything
+                    self._enter(path, name, value)
+            if not self._queue:
+                self._watch_attributes()
+
+    def list_changes(self, config: Mapping[str, Any]) -> list[str]:
+        """Return the paths of the changed values, apart from caches and copies of the trial's hyperparameters."""
+        changed = []
+        for watched in self._watched:
+            with suppress(Exception):
+                if self._has_changed(watched, config):
+                    changed.append(watched.path)
+        return [*dict.fromkeys(changed)]
+
+    def _has_changed(self, watched: _Watched, config: Mapping[str, Any]) -> bool:
+        old, new = watched.value, watched.read()
+        if new is old and _summarize(new) == watched.summary:
+            return False
+        is_best = "best" in watched.path.lower()
+        if _is_hyperparameter(new, config) and not is_best:
+            return False
+        may_be_cache = watched.name in self._tested and not is_best
+        if new is old and isinstance(new, dict) and len(new) > watched.summary:
+            newest = islice(reversed(new.values()), min(MAX_ITEMS, len(new) - watched.summary))
+            added = [item for item in newest if is_best or not _is_hyperparameter(item, config)]
+            return any(not may_be_cache or isinstance(item, Number) or _holds_score(item) for item in added)
+        if old is _ABSENT:
+            return is_best or isinstance(new, Number)
+        if old is None or old is False:
+            return not may_be_cache or _holds_score(new)
+        if _is_scalar(old):
+            return not _is_scalar(new) or bool(new != old)
+        return is_best or _summarize(new) != watched.summary or (_holds_score(new) and bool(new != old))
+
+    def _watch(self, path: str, name: str, read: Callable[[], Any], *, is_item: bool = False) -> None:
+        limit = MAX_VALUES // 2 if is_item else MAX_VALUES  # data must leave room for variables
+        if len(self._watched) < limit and not _CACHE_NAME.search(name):
+            with suppress(Exception):
+                value = read()
+                self._watched.append(_Watched(path, name, read, value, _summarize(value)))
+                self._queue.append((path, name, value))
+
+    def _follow(self, *values: Any) -> None:
+        self._queue.extend(("", "", value) for value in values)
+
+    def _enter(self, path: str, name: str, value: Any) -> None:
+        kind = type(value)
+        if kind is FunctionType:
+            self._enter_function(value)
+        elif kind is MethodType:
+            self._follow(value.__func__, value.__self__)
+        elif kind is property:
+            self._follow(value.fget, value.fset)
+        elif kind in (staticmethod, classmethod):
+            self._follow(value.__func__)
+        elif kind is partial:
+            self._follow(value.func)
+            names = value.func.__code__.co_varnames if isinstance(value.func, FunctionType) else ()
+            self._watch_arguments(dict(zip(names, value.args, strict=False)) | value.keywords)
+        elif issubclass(kind, dict):
+            for key in islice(value, MAX_ITEMS):
+                self._watch(f"{path}[{key!r:.40}]", name, partial(dict.get, value, key, _ABSENT), is_item=True)
+        elif issubclass(kind, list | tuple | deque):
+            for index in range(min(len(value), MAX_ITEMS)):
+                self._watch(f"{path}[{index}]", name, partial(value.__getitem__, index), is_item=True)
+        elif issubclass(kind, ModuleType):
+            if self._is_own(value.__name__):
+                self._owners.append((value.__name__, value, set()))
+        elif issubclass(kind, type):
+            if self._is_own(value.__module__):
+                self._owners.append((value.__name__, value, set()))
+                self._follow(*value.__bases__, *(item for item in vars(value).values() if type(item) is FunctionType))
+        elif kind in (SimpleNamespace, Namespace) or self._is_own(kind.__module__):
+            self._owners.append((path or kind.__name__, value, set()))
+            self._follow(kind)
+        elif callable(value):
+            self._follow(*map(vars(value).get, _WRAPPED))
+
+    def _enter_function(self, function: FunctionType) -> None:
+        code, variables = function.__code__, function.__globals__
+        self._follow(vars(function).get("__wrapped__"))
+        if not self._is_own(variables.get("__name__", "")):
+            return
+        for name in dict.fromkeys(self._scan_code(code)):
+            self._watch(name, name, partial(variables.get, name, _ABSENT))
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            self._watch(name, name, partial(_read_cell, cell))
+        defaults = zip(code.co_varnames[: code.co_argcount][::-1], (function.__defaults__ or ())[::-1], strict=False)
+        self._watch_arguments(dict(defaults) | (function.__kwdefaults__ or {}))
+        if vars(function) or function.__name__ in code.co_names:
+            self._owners.append((function.__name__, function, set()))
+
+    def _watch_arguments(self, arguments: Mapping[str, Any]) -> None:
+        for name, value in arguments.items():
+            if not _is_scalar(value):
+                self._watch(name, name, partial(arguments.get, name))
+
+    def _scan_code(self, code: CodeType) -> Iterator[str]:
+        """Note how code uses identifiers, and yield those of its global variables."""
+        self._names.update(code.co_names)
+        for instruction, following in pairwise(dis.get_instructions(code)):
+            name = instruction.argval
+            if isinstance(name, CodeType):
+                yield from self._scan_code(name)
+            elif instruction.opname.endswith("_GLOBAL"):
+                yield name
+            elif instruction.opname == "STORE_ATTR" and code.co_name != "__init__":
+                self._assigned.add(name)
+            if isinstance(name, str) and (following.opname.startswith(_TESTS) or following.argval == "get"):
+                self._tested.add(name)
+
+    def _watch_attributes(self) -> None:
+        """Watch the attributes that the code seen so far names. They may lead to more code."""
+        for path, owner, watched in self._owners:
+            present = {*getattr(owner, "__dict__", ()), *getattr(type(owner), "__slots__", ())}
+            may_appear = self._assigned if not isinstance(owner, type | ModuleType) else set()
+            for name in sorted(((self._names & present) | may_appear) - watched):
+                watched.add(name)
+                self._watch(f"{path}.{name}", name, partial(_read_attribute, owner, name))
+
+    def _is_own(self, module: str) -> bool:
+        package = module.partition(".")[0]
+        return package != "ripieno" and (package == self._package or not _is_library(package))
+
+
+def _find_package(objective: Any) -> str:
+    """Return the package of the objective, which counts as the user's own code even if it is installed."""
+    for name in (*_WRAPPED, *_WRAPPED):
+        objective = objective.func if type(objective) is partial else getattr_static(objective, name, objective)
+    package = str(getattr(objective, "__module__", "")).partition(".")[0]
+    return "" if package in sys.stdlib_module_names else package
+
+
+@cache
+def _is_library(package: str) -> bool:
+    if package == "__main__":
+        return False
+    module = sys.modules.get(package)
+    if not (file := getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), None)):
+        return package in sys.stdlib_module_names
+    return not INSTALLED.isdisjoint(Path(file).parts) or Path(file).is_relative_to(sysconfig.get_path("stdlib"))
+
+
+def _read_cell(cell: CellType) -> Any:
+    with suppress(ValueError):
+        return cell.cell_contents
+    return _ABSENT
+
+
+def _read_attribute(owner: Any, name: str) -> Any:
+    """Return an attribute without running a property."""
+    if type(vars(type(owner)).get(name)) is MemberDescriptorType:
+        return getattr(owner, name, _ABSENT)
+    return vars(owner).get(name, _ABSENT)
+
+
+def _summarize(value: Any) -> Any:
+    """Return a small value that differs after most changes in place."""
+    kind = type(value)
+    if issubclass(kind, dict | list | set | deque | tuple):
+        return len(value)
+    if kind is count:
+        return repr(value)
+    match kind.__module__.partition(".")[0], kind.__name__:
+        case "numpy", "ndarray":
+            return value.shape, hash(value.flat[:: value.size // MAX_ELEMENTS + 1].tobytes())
+        case "torch", "Tensor":
+            return value.shape, value._version
+        case "pandas", "DataFrame" | "Series":
+            return len(value)
+    return None
+
+
+def _is_scalar(value: Any) -> bool:
+    return value is None or isinstance(value, Number | str | bytes)
+
+
+def _is_hyperparameter(value: Any, config: Mapping[str, Any]) -> bool:
+    return _is_scalar(value) and any(type(value) is type(chosen) and value == chosen for chosen in config.values())
+
+
+def _holds_score(value: Any) -> bool:
+    """Return True for a number that is no integer, and for a short record with one, such as `(loss, model)`."""
+    items = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
+    return len(items) <= MAX_ITEMS and any(
+        not isinstance(item, Integral) and (isinstance(item, Number) or getattr(item, "shape", None) == ())
+        for item in items
+    )

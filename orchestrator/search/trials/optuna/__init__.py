@@ -1,0 +1,1 @@
+"""The trials and studies of Optuna objectives. Start at `optuna_trial.py`."""

@@ -1,0 +1,43 @@
+"""Trials as Tune's own `ExperimentAnalysis`, from which Tune builds its `ResultGrid`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from pyarrow.fs import LocalFileSystem
+from ray import tune
+from ray.tune.result import DEFAULT_METRIC
+from ray.tune.utils import flatten_dict
+
+from ripieno.orchestrator.engine.storage.tune_records import TuneExperimentRecord
+from ripieno.orchestrator.search.tune.result_dataframes import build_dataframes
+from ripieno.orchestrator.search.tune.tune_trial import TuneTrial
+
+
+class TrialAnalysis(tune.ExperimentAnalysis):  # type: ignore[misc]
+    """Tune's analysis of the trials that have started."""
+
+    def __init__(self, experiment: TuneExperimentRecord, root: str, trials: Iterable[TuneTrial]) -> None:
+        self.default_metric = experiment.default_metric or (DEFAULT_METRIC if experiment.default_mode else None)
+        self.default_mode = experiment.default_mode
+        self.trials = [trial for trial in trials if trial.relative_logdir]
+        self._fs = LocalFileSystem()
+        self._experiment_fs_path = root
+        frames = build_dataframes(map(_read_results, self.trials))
+        self._trial_dataframes = {trial.trial_id: frame for trial, frame in zip(self.trials, frames, strict=True)}
+
+
+def _read_results(trial: TuneTrial) -> list[dict[str, Any]]:
+    """Read a trial's flat results, without one that a crash has cut short."""
+    file = Path(trial.path, "result.json")
+    if not file.exists():
+        return [flatten_dict(trial.last_result)]
+    results = []
+    for line in file.read_text(encoding="utf-8").splitlines():
+        with suppress(ValueError):
+            results.append(flatten_dict(json.loads(line)))
+    return results
