@@ -72,11 +72,10 @@ def test_other_programs_do_not_import_ripieno(tmp_path):
 def test_a_copy_without_symbolic_links_uses_its_own_code(tmp_path):
     for file in (
         "ripieno/__init__.py",
-        "ripieno/_shared/aliases.py",
-        "ripieno/_shared/lazy_exports.py",
+        *(f"ripieno/_shared/{name}.py" for name in ("__init__", "aliases", "lazy_exports", "moved_modules")),
         "cluster/__init__.py",
     ):
-        (tmp_path / file).parent.mkdir(exist_ok=True)
+        (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / file).write_bytes((ROOT / file).read_bytes())
     found = run_python(tmp_path, "-c", "import ripieno.cluster; print(ripieno.cluster.__file__)")
     assert Path(found) == tmp_path / "cluster" / "__init__.py"

@@ -46,7 +46,7 @@ def test_an_unknown_name_is_an_attribute_error(module: str) -> None:
 
 
 def test_names_are_imported_on_first_use_without_source_files(tmp_path: Path) -> None:
-    needed = [f"_shared/{name}.py" for name in ("__init__", "aliases", "lazy_exports")]
+    needed = [f"_shared/{name}.py" for name in ("__init__", "aliases", "lazy_exports", "moved_modules")]
     needed += ["orchestrator/__init__.py", "orchestrator/errors.py"]
     for file in [*LAZY_FILES, *(PACKAGE / name for name in needed)]:
         compiled = tmp_path / "ripieno" / file.relative_to(PACKAGE).with_suffix(".pyc")
