@@ -15,7 +15,7 @@ from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.runtime.workers.work_item_execution import make_executor
-from ripieno.orchestrator.search.preflight_checks import get_trial_defaults
+from ripieno.orchestrator.search.trial_settings_and_results import get_trial_defaults
 from ripieno.orchestrator.spec import Spec
 from ripieno.trainers import Context, Split, load_task, run_kind
 from ripieno.trainers.training.flops_and_latency import measure_costs

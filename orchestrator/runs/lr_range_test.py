@@ -22,7 +22,7 @@ from ripieno.orchestrator.errors import BadInput, RunFailed
 from ripieno.orchestrator.runs.lifecycle.stop_signal import Stop
 from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.verb.initial_weights import locate_start
-from ripieno.orchestrator.search.preflight_checks import get_trial_defaults
+from ripieno.orchestrator.search.trial_settings_and_results import get_trial_defaults
 from ripieno.orchestrator.spec import Optimizer, Quorum, Search, Spec
 from ripieno.orchestrator.spec.shared_sections import EveryRounds, Tracking
 from ripieno.orchestrator.spec.specs_for_simulation import replace_train_options, strip_metric_options

@@ -27,12 +27,12 @@ from ripieno.orchestrator.search.constraint_validation import apply_constraints,
 from ripieno.orchestrator.search.earlier_search import build_scope, count_trials, resolve_earlier_search
 from ripieno.orchestrator.search.federated.spec_validation import check_federated_search, plan_federated_dry_run
 from ripieno.orchestrator.search.spec_validation import is_valid_value, uses_supernet, validate_sampling
+from ripieno.orchestrator.search.trial_settings_and_results import get_trial_defaults
 from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys
 from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.training.training_loop_options import LoopOptions, encode_options
 
 if TYPE_CHECKING:
     from ripieno.trainers import Context, Task
@@ -45,16 +45,6 @@ BUDGET_S = 5.0
 
 ARGUMENT_ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError)
 """Exceptions that indicate a wrong argument. Others may be caused by the meta device."""
-
-
-def get_trial_defaults(search: Search) -> TrialSettings:
-    """Return the training settings that all trials share."""
-    optimizer, trainer = search.optimizer.settings, search.trainer.settings if search.trainer else None
-    options = {name: value for name, value in encode_options(search, LoopOptions).items() if name != "batch_size"}
-    if (schedule := search.learning_rate_schedule) is not None:
-        settings = {"name": schedule.name, **schedule.options}
-        options["schedule"] = {"settings": settings, "per": schedule.per, "epochs": search.epochs}
-    return TrialSettings(optimizer, search.batch_size, options, search.build_arguments, trainer)
 
 
 def check_search(spec: Spec, context: Context | None) -> Iterator[Violation]:

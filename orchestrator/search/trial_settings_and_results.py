@@ -10,6 +10,7 @@ from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.engine.spaces.search_space import Config
 from ripieno.orchestrator.engine.spaces.trial_score import WORST
+from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
 from ripieno.orchestrator.runtime.models.trial_table_rows import (
     TrialRow,
     format_config_value,
@@ -17,15 +18,25 @@ from ripieno.orchestrator.runtime.models.trial_table_rows import (
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
 from ripieno.orchestrator.search.federated.trial_parameters import build_federated_settings
-from ripieno.orchestrator.search.preflight_checks import get_trial_defaults
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
 from ripieno.orchestrator.search.strategy.trial_records import TrialTable
 from ripieno.orchestrator.spec import Search, Spec
+from ripieno.trainers.training.training_loop_options import LoopOptions, encode_options
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 
 SHOWN_FRONT = 8  # Pareto-optimal trials in the summary; trials.arrow has all
+
+
+def get_trial_defaults(search: Search) -> TrialSettings:
+    """Return the training settings that all trials share."""
+    optimizer, trainer = search.optimizer.settings, search.trainer.settings if search.trainer else None
+    options = {name: value for name, value in encode_options(search, LoopOptions).items() if name != "batch_size"}
+    if (schedule := search.learning_rate_schedule) is not None:
+        settings = {"name": schedule.name, **schedule.options}
+        options["schedule"] = {"settings": settings, "per": schedule.per, "epochs": search.epochs}
+    return TrialSettings(optimizer, search.batch_size, options, search.build_arguments, trainer)
 
 
 @dataclass(frozen=True, slots=True)

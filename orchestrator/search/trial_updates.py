@@ -14,7 +14,6 @@ from ripieno.orchestrator.runtime.models.trial_table_rows import TrialRow
 from ripieno.orchestrator.search.autohas.strategy.autohas import Autohas
 from ripieno.orchestrator.search.autohas.strategy.supernet_search import SupernetSearch
 from ripieno.orchestrator.search.objective_function_search_results import build_objective_rows
-from ripieno.orchestrator.search.preflight_checks import get_trial_defaults
 from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import Phase, TrialSearch
 from ripieno.orchestrator.search.strategy.objective_function_search import ObjectiveTrials
 from ripieno.orchestrator.search.strategy.trial_records import Status, Trial
@@ -22,6 +21,7 @@ from ripieno.orchestrator.search.trial_settings_and_results import (
     build_trial_rows,
     build_trial_settings,
     get_search_section,
+    get_trial_defaults,
     get_unit,
 )
 from ripieno.orchestrator.spec import Spec

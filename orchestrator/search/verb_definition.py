@@ -44,7 +44,7 @@ from ripieno.orchestrator.search.methods.searcher_adapter import adapt_searcher
 from ripieno.orchestrator.search.methods.searcher_interface import Searcher
 from ripieno.orchestrator.search.methods.searchers import SEARCHERS
 from ripieno.orchestrator.search.methods.searchers.population_based_training import Pbt
-from ripieno.orchestrator.search.preflight_checks import check_search, get_trial_defaults, plan_dry_run
+from ripieno.orchestrator.search.preflight_checks import check_search, plan_dry_run
 from ripieno.orchestrator.search.spec_validation import uses_supernet, validate_search
 from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
 from ripieno.orchestrator.search.strategy.search_limits import BUDGET_USED, warn_of_failed_majority
@@ -56,6 +56,7 @@ from ripieno.orchestrator.search.trial_settings_and_results import (
     build_trial_settings,
     format_config,
     get_search_section,
+    get_trial_defaults,
     get_unit,
     summarize_front,
     write_trials,

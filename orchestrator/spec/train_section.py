@@ -7,6 +7,7 @@ from typing import Literal
 
 from pydantic import ConfigDict, Field, JsonValue
 
+from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
 from ripieno.orchestrator.spec.distributed_backend_options import TRAINER, Trainer
 from ripieno.orchestrator.spec.gradient_compression import Compression
 from ripieno.orchestrator.spec.quorum_options import Quorum
@@ -22,7 +23,6 @@ from ripieno.orchestrator.spec.shared_sections import (
     VerbSection,
     Workers,
 )
-from ripieno.orchestrator.train.backup_workers import Need
 
 MAX_EPOCHS = 1e6
 

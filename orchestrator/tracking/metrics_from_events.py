@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from ripieno.orchestrator.engine.core.event_and_action_types import (
+    MOVED_METRIC,
     Actions,
     ClosedRound,
     Counts,
@@ -19,7 +20,6 @@ from ripieno.orchestrator.engine.core.event_and_action_types import (
 from ripieno.orchestrator.runtime.summary.late_worker_results import ResultClassifier, Verdict, compute_quantiles
 from ripieno.orchestrator.runtime.summary.run_outcome_types import MAX_WORKERS_SHOWN
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
-from ripieno.orchestrator.train.strategy.script_messages import MOVED_METRIC
 
 SPAN_S = 5.0
 FIRST_ROUNDS, RECORD_EVERY_S = 500, 0.5

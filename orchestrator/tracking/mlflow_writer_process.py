@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, TypeVar
 from ripieno._shared.run_logging.data_files import WatchedFiles, watch_files
 from ripieno.cluster.gpu_visibility import NO_GPUS
 from ripieno.cluster.log_streaming import redact_own_output
+from ripieno.orchestrator.engine.core.event_and_action_types import MOVED_METRIC
 from ripieno.orchestrator.engine.journal import record_serialization
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.storage.code_copies import CodeDamaged
@@ -67,7 +68,6 @@ from ripieno.orchestrator.tracking.request_timeouts import (
     raise_timeout,
 )
 from ripieno.orchestrator.tracking.trial_backlog import TrialBacklog
-from ripieno.orchestrator.train.strategy.script_messages import MOVED_METRIC
 
 
 class RedactingFormatter(logging.Formatter):

@@ -63,6 +63,9 @@ LARGE_REPLICA_BYTES = 1 << 25
 JOIN, EXPORT = "join", "export"
 """The work items that ask a worker to become a member of the collective exchange, and to upload resident values."""
 
+MOVED_METRIC = "ripieno/"
+"""The prefix of a row's second name for a metric that the script logs to MLflow too. MLflow gets only that name."""
+
 LEASE, TERMS, REPORT = "lease", "lease_terms", "lease_report"
 """LEASE is control work in which the members take many steps. The first member's parameter TERMS is a copy of the
 strategy's state, and is left out of the decision hash. REPORT is `Result.report` in base64, to repeat the work."""

@@ -119,3 +119,7 @@ def decode_labels(value: Encoded) -> Any:
     if not value.keys().isdisjoint(TAGS):
         return decode_labels(value[TUPLE if TUPLE in value else LABEL])
     return decode_label({key: decode_labels(item) for key, item in value.items()})
+
+
+def format_trial_id(number: int) -> str:
+    return f"{number:05d}"

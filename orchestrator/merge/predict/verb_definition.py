@@ -95,7 +95,7 @@ def _validate(spec: Spec) -> Iterator[Violation]:
 
 def _check(spec: Spec, context: Context | None) -> Iterator[Violation]:
     """Check the model, and predict a few samples. In a chain, the model is new because it is not trained yet."""
-    from ripieno.orchestrator.merge.merge_input_validation import describe_model_mismatch
+    from ripieno.orchestrator.runtime.models.model_mismatch import describe_model_mismatch
     from ripieno.trainers.dry_run import describe_user_error
     from ripieno.trainers.errors import DataInvalid
     from ripieno.trainers.operations.batch_inference import try_prediction

@@ -19,6 +19,7 @@ from ripieno.orchestrator.engine.storage.tune_records import (
     TuneExperimentRecord,
     TuneTrialRecord,
     decode_config,
+    format_trial_id,
     load_record,
     unpack_trial,
 )
@@ -27,7 +28,6 @@ from ripieno.orchestrator.engine.tensor_store.saved_checkpoints import Checkpoin
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.runtime.models.cache_folder import hash_values, open_cache
 from ripieno.orchestrator.runtime.models.stored_trials import StoredTrials, read_search_spec, read_stored_trials
-from ripieno.orchestrator.search.trials.tune_session import format_trial_id
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.stored_spec_loading import read_stored

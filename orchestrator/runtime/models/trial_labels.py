@@ -18,8 +18,10 @@ from ripieno.orchestrator.engine.storage.run_folder import RunFolder, locate_par
 from ripieno.orchestrator.engine.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.runtime.models.stored_trials import read_search_spec
-from ripieno.orchestrator.search.trials.python_values import DecodingObjective
 from ripieno.trainers.merging.io.safe_unpickling import Placeholder, load_with_placeholders
+
+DECODING_OBJECTIVE = b"DecodingObjective"
+"""The name under which stored searches have pickled the wrapper that holds their options."""
 
 TEXT_BUILDERS = ("pathlib.", "numpy.core.multiarray.scalar", "numpy._core.multiarray.scalar")
 """Prefixes of the pickled names of objects for which a string is a faithful substitute."""
@@ -35,7 +37,7 @@ def read_options(files: RunFolder) -> Any:
         started = JournalReader(files.journal, files.run).started()
         values.register_checksums(started.given if started else {})
         pickled = load(bytes(values.read(Ref(GIVEN + PICKLE))))[PICKLE].tobytes()
-        if DecodingObjective.__name__.encode() not in pickled:
+        if DECODING_OBJECTIVE not in pickled:
             return {}
         return load_with_placeholders(io.BytesIO(pickled)).state["values"].state["originals"]
     except Exception as error:  # pickle raises many kinds

@@ -10,10 +10,10 @@ from typing import NamedTuple, Protocol
 
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.runtime.models.model_reference_resolution import MLFLOW
+from ripieno.orchestrator.runtime.result_files.final_results_payload import ParentRun
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun
 from ripieno.orchestrator.runtime.result_files.run_id_file import load_identity
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.tracking import ParentRun
 
 KEPT_TRIAL = re.compile(r".+/[0-9]+-(?P<key>trial-[0-9]+)")
 """Name of a model that a search kept; see `sources`."""

@@ -88,7 +88,7 @@ def _find_tensor_error(spec: Spec, model: FoundModel, context: Context, unchange
 
 def _find_load_error(spec: Spec, model: FoundModel, source: Source, context: Context, unchanged: bool) -> str:
     """Describe why the model cannot load the tensors, or return ""."""
-    from ripieno.orchestrator.merge.merge_input_validation import describe_model_mismatch
+    from ripieno.orchestrator.runtime.models.model_mismatch import describe_model_mismatch
     from ripieno.trainers.dry_run import describe_user_error
     from ripieno.trainers.tensors.memory_mapped_tensors import allocate_on_disk
     from ripieno.trainers.training.pretrained_weight_loading import load_pretrained, stream_initial_weights

@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from importlib import import_module
 
+from ripieno.orchestrator.engine.core.event_and_action_types import MOVED_METRIC
 from ripieno.orchestrator.scripts.ranks.step_exchange import LOGGED
-from ripieno.orchestrator.train.strategy.script_messages import MOVED_METRIC
 
 TAKEN = "taken."
 

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from ripieno._shared.private_names import get_private, set_private
+from ripieno.orchestrator.engine.storage.tune_records import format_trial_id
 from ripieno.orchestrator.search.trials.trial_api import Trial, TrialLink, find_link, report
 
 SESSION_MODULE = "ray.train._internal.session"  # Ray has no public way to receive a report
@@ -75,7 +76,3 @@ def build_trainable(kind: Any, config: Mapping[str, Any], session: TuneSession) 
     info = SimpleNamespace(**{name: getattr(session, name) for name in names})
     trainable.__init__({**config, TRIAL_INFO: info})
     return trainable
-
-
-def format_trial_id(number: int) -> str:
-    return f"{number:05d}"

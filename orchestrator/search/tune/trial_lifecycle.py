@@ -16,8 +16,8 @@ from ray.tune.search import Searcher
 from ray.tune.search.variant_generator import format_vars
 from ray.tune.utils import flatten_dict, merge_dicts
 
+from ripieno.orchestrator.engine.storage.tune_records import format_trial_id
 from ripieno.orchestrator.search.trials.python_values import to_json_value
-from ripieno.orchestrator.search.trials.tune_session import format_trial_id
 from ripieno.orchestrator.search.tune.added_trials import complete_config
 from ripieno.orchestrator.search.tune.param_space import ParamSpace, Values, VariantSearcher
 from ripieno.orchestrator.search.tune.tune_trial import FinishedSave, TuneTrial

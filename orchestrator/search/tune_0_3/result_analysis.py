@@ -17,8 +17,8 @@ from ray.tune.result import DEFAULT_METRIC
 from ray.tune.utils import flatten_dict
 
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.tune_records import format_trial_id
 from ripieno.orchestrator.search.trials.objective_pickling import load_text
-from ripieno.orchestrator.search.trials.tune_session import format_trial_id
 from ripieno.orchestrator.search.tune.result_dataframes import build_dataframes
 from ripieno.orchestrator.search.tune_0_3.experiment import (
     CHECKPOINT_NAME,

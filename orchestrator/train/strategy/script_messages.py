@@ -19,9 +19,6 @@ ANY_RANK_SAVES = "any_rank_saves"
 GIVEN_UP = "given_up."
 """With a rank's name, a metric of COMMAND: its replacement has failed, and the node has gone on without it."""
 
-MOVED_METRIC = "ripieno/"
-"""The prefix of a row's second name for a metric that the script logs to MLflow too. MLflow gets only that name."""
-
 
 class RankTerms(Struct, kw_only=True):
     """The parameters of a rank's lease. The order of the fields is part of the decision hash.
