@@ -17,9 +17,9 @@ from benchmarks.backup_workers.cases import MOVING, STATIONARY, Group, make_sett
 from benchmarks.backup_workers.latency_traces import TracedJob
 from benchmarks.backup_workers.simulated_training import WORKERS, Run, train
 from benchmarks.code_hash import hash_module_code
+from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
 from ripieno.orchestrator.engine.worker_pools.latency_models import Latency
-from ripieno.orchestrator.train.backup_workers import make_quorum
 
 POLICIES = ("dynamic", "dbw", "rate", "adasync")
 # the benchmark measures the time to a target loss

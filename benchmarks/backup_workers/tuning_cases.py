@@ -16,9 +16,9 @@ from sklearn.preprocessing import StandardScaler
 
 from benchmarks.backup_workers.numpy_mlp import MLP
 from benchmarks.backup_workers.simulated_training import Setting, train
+from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
 from ripieno.orchestrator.engine.worker_pools.latency_models import Change, Latency, Trace, Uniform
-from ripieno.orchestrator.train.backup_workers import make_quorum
 from tests.unit.quorum.sgd_simulation import Array, Softmax
 
 SEEDS = range(1_000, 1_006)

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.scalability.loop_interface import Loop, Run
+from ripieno.orchestrator.engine.components import SEARCHERS, make_quorum
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Json, Ref, Work
@@ -25,10 +26,9 @@ from ripieno.orchestrator.merge.strategy.merge_settings import MergeSettings, Me
 from ripieno.orchestrator.runs.lifecycle.engine_event_loop import Engine
 from ripieno.orchestrator.runs.statistics.run_statistics import Summary
 from ripieno.orchestrator.search.methods.searcher_interface import Scope
-from ripieno.orchestrator.search.methods.searchers import SEARCHERS
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
 from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
-from ripieno.orchestrator.train.backup_workers import First, Full, make_quorum
+from ripieno.orchestrator.train.backup_workers import First, Full
 from ripieno.orchestrator.train.strategy import SyncTraining, SyncTrainingSettings
 
 WORKERS = 8

@@ -10,11 +10,11 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 from benchmarks.search_tables.lcbench_surrogate import EPOCHS
 from benchmarks.search_tables.optuna_and_syne_tune import OptunaMethod, SyneTuneMethod
 from benchmarks.search_tables.search_problem import SearchProblem, TrainingSegment
+from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Domain, Float, Int, Parameter, Space
 from ripieno.orchestrator.search.methods.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.search.methods.samplers import SAMPLERS
 from ripieno.orchestrator.search.methods.searcher_interface import Scope, Searcher
-from ripieno.orchestrator.search.methods.searchers import SEARCHERS
 
 MANY = 100_000  # more trials than any budget allows
 STARTUP = 10

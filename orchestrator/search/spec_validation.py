@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from math import ceil
 
 from ripieno._shared import behaviors
+from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.spaces.architecture_parameters import MODEL
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Float, Int, Option, Parameter, Space
 from ripieno.orchestrator.engine.spaces.space_discretization import Category, discretize
@@ -15,7 +16,6 @@ from ripieno.orchestrator.search.constraint_validation import apply_constraints,
 from ripieno.orchestrator.search.federated.spec_validation import validate_federated_search
 from ripieno.orchestrator.search.methods.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.search.methods.given_configurations import complete_config
-from ripieno.orchestrator.search.methods.searchers import SEARCHERS
 from ripieno.orchestrator.spec.autohas_options import AutohasOptions
 from ripieno.orchestrator.spec.quorum_options import list_quorums_without
 from ripieno.orchestrator.spec.search_section import Confirm, Search

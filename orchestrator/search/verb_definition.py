@@ -10,6 +10,7 @@ from math import inf, prod
 from typing import TYPE_CHECKING, Any
 
 from ripieno._shared import behaviors
+from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.core.event_and_action_types import WORKER, Json
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Domain
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space, walk_parameters
@@ -42,7 +43,6 @@ from ripieno.orchestrator.search.federated.table_notes import list_trial_warning
 from ripieno.orchestrator.search.methods.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.search.methods.searcher_adapter import adapt_searcher
 from ripieno.orchestrator.search.methods.searcher_interface import Searcher
-from ripieno.orchestrator.search.methods.searchers import SEARCHERS
 from ripieno.orchestrator.search.methods.searchers.population_based_training import Pbt
 from ripieno.orchestrator.search.preflight_checks import check_search, plan_dry_run
 from ripieno.orchestrator.search.spec_validation import uses_supernet, validate_search

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from ripieno.orchestrator.engine.components import QUORUMS, get_needs, make_quorum
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum as Policy
+from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
 from ripieno.orchestrator.spec.schema_generation import add_choices
 from ripieno.orchestrator.spec.shared_sections import OneOf, format_choice
-from ripieno.orchestrator.train.backup_workers import QUORUMS, Need, get_needs, make_quorum
 
 ROUND_QUORUMS = {name: made for name, made in QUORUMS.items() if Need.NO_ROUNDS not in get_needs(name)}
 

@@ -9,11 +9,11 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, JsonValue, field_validator, model_validator
 from pydantic.json_schema import SkipJsonSchema
 
+from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.spaces.space_discretization import build_config, discretize
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space, to_plain_declaration, walk_parameters
 from ripieno.orchestrator.engine.spaces.trial_score import NO_METRIC, Mode, infer_direction
 from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
-from ripieno.orchestrator.search.methods.searchers import SEARCHERS
 from ripieno.orchestrator.spec.autohas_options import AutohasOptions
 from ripieno.orchestrator.spec.distributed_backend_options import TRAINER, Trainer
 from ripieno.orchestrator.spec.schema_generation import TrainSection, add_choices

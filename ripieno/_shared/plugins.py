@@ -6,7 +6,8 @@ import warnings
 from collections.abc import Iterator, Mapping
 from functools import cache, cached_property
 from importlib.metadata import entry_points
-from typing import Any, Generic, NamedTuple, TypeVar
+from pkgutil import resolve_name
+from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 KINDS = ("quorums", "searchers", "policies", "rules", "merge_methods", "codecs", "compression_methods")
 
@@ -50,19 +51,21 @@ class Registry(Mapping[str, T], Generic[T]):
     """Built-in components and plug-ins of one kind, by name. Built-ins take precedence.
 
     Plug-ins are imported on first access, so that they can import the module that defines the registry. They take
-    precedence over `replaceable` built-ins, whose names were free in an earlier release.
+    precedence over `replaceable` built-ins, whose names were free in an earlier release. A built-in may
+    be given as `module:Name`, and is then imported on access too.
     """
 
-    def __init__(self, kind: str, built_in: Mapping[str, T], replaceable: Mapping[str, T] | None = None) -> None:
+    def __init__(self, kind: str, built_in: Mapping[str, T | str], replaceable: Mapping[str, T] | None = None) -> None:
         self._kind, self._built_in, self._replaceable = kind, built_in, replaceable or {}
 
     @cached_property
-    def _all(self) -> Mapping[str, T]:
+    def _all(self) -> Mapping[str, T | str]:
         installed = {plugin.name: plugin.value for plugin in plugins(self._kind) if not plugin.problem}
         return {**self._replaceable, **installed, **self._built_in}
 
     def __getitem__(self, name: str) -> T:
-        return self._built_in[name] if name in self._built_in else self._all[name]
+        found = self._built_in[name] if name in self._built_in else self._all[name]
+        return resolve_name(found) if name in self._built_in and isinstance(found, str) else cast(T, found)
 
     def __iter__(self) -> Iterator[str]:
         return iter([*self._built_in, *(name for name in self._all if name not in self._built_in)])

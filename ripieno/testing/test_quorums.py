@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ripieno.orchestrator.engine.components import QUORUMS, make_quorum
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
 from ripieno.orchestrator.engine.core.event_and_action_types import Arrivals, Decision, Evidence, Json, RoundTrip
-from ripieno.orchestrator.train.backup_workers import QUORUMS, make_quorum
 from ripieno.testing.random_quorum_inputs import evidences, histories
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")

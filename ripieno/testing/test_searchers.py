@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.spaces.search_space import Space
 from ripieno.orchestrator.search.methods.searcher_interface import Scope, Searcher
-from ripieno.orchestrator.search.methods.searchers import SEARCHERS
 from ripieno.testing.search_spaces import TRAINING, spaces
 from ripieno.testing.simulated_search import SimulatedSearch, copy_searcher, dump_state, score_bowl
 

@@ -6,13 +6,13 @@ from shutil import rmtree
 
 import pytest
 
+from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.train.backup_workers import make_quorum
 from tests.integration.test_objective_processes import open_pool
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener
 from tests.support.search_objectives import compute_loss, read_notes

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core.event_and_action_types import (
     WORKER,
     Actions,
@@ -24,7 +25,6 @@ from ripieno.orchestrator.engine.tensor_store.persistent_store import MemoryFile
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.train.backup_workers import make_quorum
 from tests.support.invariant_checking_core import CheckedCore
 from tests.support.toy_problems.train import make_toy_executor, strategy
 

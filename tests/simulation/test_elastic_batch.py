@@ -11,13 +11,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ripieno.orchestrator.controller.scheduling.speedup_model import add_expected_rate, predict_speeds
+from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core.event_and_action_types import Row
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.engine.worker_pools.latency_models import Latency, ShiftedExponential
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.runtime.strategy.learning_rate_scaling import scale_lr_by_gain
-from ripieno.orchestrator.train.backup_workers import make_quorum
 from ripieno.orchestrator.train.strategy import GlobalBatch
 from ripieno.orchestrator.train.strategy.elastic_batch_size import NoiseScale
 from tests.support.invariant_checking_core import CheckedCore

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch, Ref, Result, Work
 from ripieno.orchestrator.engine.journal.reader import JournalReader
@@ -24,7 +25,6 @@ from ripieno.orchestrator.engine.worker_pools.latency_models import (
 )
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.search.methods.searcher_interface import Scope
-from ripieno.orchestrator.search.methods.searchers import SEARCHERS
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
 from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
 from ripieno.orchestrator.train.backup_workers import First

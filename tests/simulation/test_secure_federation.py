@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 import torch
 
+from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure, Ref, Work
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
@@ -19,7 +20,6 @@ from ripieno.orchestrator.federate.strategy.secure_aggregation import KINDS, Sec
 from ripieno.orchestrator.federate.strategy.settings_and_metrics import FederationSettings, Rounds
 from ripieno.orchestrator.federate.strategy.synchronous_rounds import Federation
 from ripieno.orchestrator.runtime.workers.work_item_execution import make_executor
-from ripieno.orchestrator.train.backup_workers import make_quorum
 from ripieno.trainers import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 from tests.support.digits_task import Digits

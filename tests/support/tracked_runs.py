@@ -12,6 +12,7 @@ from typing import TypeAlias, TypeVar
 from mlflow import MlflowClient
 from mlflow.entities import Run
 
+from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.event_and_action_types import (
     Actions,
@@ -28,7 +29,6 @@ from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, Virt
 from ripieno.orchestrator.tracking import Tracker
 from ripieno.orchestrator.tracking.metrics_from_events import EntrySampler, Point, make_points
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM
-from ripieno.orchestrator.train.backup_workers import make_quorum
 from ripieno.orchestrator.train.strategy import SyncTraining, SyncTrainingSettings
 
 T = TypeVar("T")

@@ -17,11 +17,11 @@ from safetensors.torch import save_file
 from typer.main import get_command
 
 from ripieno.orchestrator.cli import app
+from ripieno.orchestrator.engine.components import QUORUMS
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.spec import json_schema
 from ripieno.orchestrator.spec.federate_section import Aggregation
 from ripieno.orchestrator.spec.search_section import Method
-from ripieno.orchestrator.train.backup_workers import QUORUMS
 from ripieno.trainers.merging import RECIPES
 
 ROOT = Path(__file__).parents[2]

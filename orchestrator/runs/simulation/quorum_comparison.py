@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from math import inf
 
+from ripieno.orchestrator.engine.components import get_needs
 from ripieno.orchestrator.engine.core.event_and_action_types import NO_TIMEOUT_S
 from ripieno.orchestrator.runs.lifecycle.engine_event_loop import freeze_gc
 from ripieno.orchestrator.runs.simulation.cluster_assumptions import Assumptions, CannotSimulate, parse_slow
@@ -19,7 +20,6 @@ from ripieno.orchestrator.runs.simulation.simulated_training_run import VirtualR
 from ripieno.orchestrator.spec import Quorum, Spec, Train
 from ripieno.orchestrator.spec.quorum_options import POLICIES
 from ripieno.orchestrator.spec.specs_for_simulation import replace_train_options, strip_metric_options
-from ripieno.orchestrator.train.backup_workers import get_needs
 
 STATIC_FRACTIONS = (1 / 16, 1 / 8, 1 / 4, 1 / 2, 3 / 4, 15 / 16)
 """Static values of k to try, as fractions of the workers."""

@@ -7,6 +7,7 @@ from functools import partial
 from statistics import median
 from time import perf_counter
 
+from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core.event_and_action_types import Work
 from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import find_live_refs
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
@@ -21,7 +22,6 @@ from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTa
 from ripieno.orchestrator.spec import Quorum, Spec
 from ripieno.orchestrator.spec.shared_sections import EveryRounds
 from ripieno.orchestrator.spec.specs_for_simulation import replace_train_options, strip_metric_options
-from ripieno.orchestrator.train.backup_workers import make_quorum
 
 STEPS, GRADIENTS = 12, 8
 """Steps of a probe, and gradients per step."""

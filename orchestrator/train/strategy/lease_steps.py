@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from ripieno._shared import behaviors
 from ripieno._shared.ballots import Ballot, Counted, Rule, Votes
+from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core.event_and_action_types import (
     FASTEST,
     GRADIENTS_DONE,
@@ -27,7 +28,6 @@ from ripieno.orchestrator.engine.core.event_and_action_types import (
     Work,
     make_resident_ref,
 )
-from ripieno.orchestrator.train.backup_workers import make_quorum
 from ripieno.orchestrator.train.backup_workers.fixed_batch_deadline import FixedBatchDeadline
 from ripieno.orchestrator.train.strategy import step_replay_log, worker_requests
 from ripieno.orchestrator.train.strategy.all_reduce_state import UNKNOWN_CHECKSUM, LoggedStep

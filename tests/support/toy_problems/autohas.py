@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
+from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Float, Parameter, Space
 from ripieno.orchestrator.engine.spaces.space_discretization import discretize
 from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
@@ -14,7 +15,6 @@ from ripieno.orchestrator.search.autohas.strategy.autohas import Autohas, Autoha
 from ripieno.orchestrator.search.methods.autohas_policy import PolicySettings
 from ripieno.orchestrator.search.strategy.best_configuration_selection import FinalSelectionSettings
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
-from ripieno.orchestrator.train.backup_workers import make_quorum
 from tests.support.toy_problems.search import trial
 from tests.support.toy_problems.toy_problem import Answer, Case
 from tests.support.toy_problems.train import CURVATURE, evaluate, init

@@ -10,12 +10,13 @@ from typing import Any
 
 import torch
 
+from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.worker_pools.latency_models import hash_to_uniform
 from ripieno.orchestrator.federate.strategy.fedbuff import BufferedFederation
 from ripieno.orchestrator.federate.strategy.secure_aggregation import SecureFederation
 from ripieno.orchestrator.federate.strategy.settings_and_metrics import FederationSettings, Rounds
 from ripieno.orchestrator.federate.strategy.synchronous_rounds import Federation
-from ripieno.orchestrator.train.backup_workers import Deadline, make_quorum
+from ripieno.orchestrator.train.backup_workers import Deadline
 from tests.support.toy_problems.toy_problem import Answer, Case, Kinds
 from tests.support.toy_problems.train import SIZE, compressed, evaluate, init
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import torch
 
+from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.worker_pools.latency_models import hash_to_uniform
 from ripieno.orchestrator.merge.strategy.best_merge_selection import MergeStrategy
 from ripieno.orchestrator.merge.strategy.merge_settings import MergeSettings, MethodChoice, Parents
-from ripieno.orchestrator.train.backup_workers import make_quorum
 from tests.support.toy_problems.toy_problem import Answer, Case, Kinds
 from tests.support.toy_problems.train import SIZE, evaluate, init
 

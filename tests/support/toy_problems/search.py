@@ -8,10 +8,10 @@ from typing import Any
 
 import torch
 
+from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.spaces.search_space import Float, Parameter, Space
 from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
 from ripieno.orchestrator.search.methods.searcher_interface import Scope
-from ripieno.orchestrator.search.methods.searchers import SEARCHERS
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
 from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
 from ripieno.orchestrator.train.backup_workers import First

@@ -8,6 +8,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 import ripieno
+from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.core.event_and_action_types import Cause, EventBatch, Failure, Joined, Left, Result
 from ripieno.orchestrator.engine.journal.snapshots import from_json, to_json
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
@@ -17,7 +18,6 @@ from ripieno.orchestrator.runs.lifecycle.run_folder_creation import build_start_
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.scripts.launch.arguments import build_arguments
-from ripieno.orchestrator.search.methods.searchers import SEARCHERS
 from ripieno.orchestrator.search.trials.search_trial_worker import build_objective_settings
 from ripieno.orchestrator.search.trials.trial_executor import ObjectiveExecutor
 from ripieno.orchestrator.spec import Spec, SpecInvalid

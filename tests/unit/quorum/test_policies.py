@@ -7,19 +7,10 @@ from typing import Any, cast
 
 import pytest
 
+from ripieno.orchestrator.engine.components import QUORUMS, make_quorum
 from ripieno.orchestrator.engine.core.event_and_action_types import Arrivals, Decision, Evidence, RoundTrip
 from ripieno.orchestrator.train import backup_workers as quorum
-from ripieno.orchestrator.train.backup_workers import (
-    QUORUMS,
-    AdaSync,
-    Dbw,
-    Dynamic,
-    First,
-    Full,
-    Rate,
-    Static,
-    make_quorum,
-)
+from ripieno.orchestrator.train.backup_workers import AdaSync, Dbw, Dynamic, First, Full, Rate, Static
 from ripieno.orchestrator.train.backup_workers.fixed_batch_deadline import FixedBatchDeadline
 from ripieno.orchestrator.train.backup_workers.worker_speed_and_batch_cost import find_causes
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core.event_and_action_types import (
     PREPARE,
     Arrivals,
@@ -24,7 +25,6 @@ from ripieno.orchestrator.engine.worker_pools.latency_models import (
     ShiftedExponential,
 )
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.train.backup_workers import make_quorum
 from tests.support.recorded_events import make_spec, simulate_run
 from tests.unit.quorum.test_policies import STEP, evidence
 

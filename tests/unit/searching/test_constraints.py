@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.spaces.search_space_constraints import (
     ConstraintInvalid,
     find_constraint_names,
@@ -21,7 +22,6 @@ from ripieno.orchestrator.engine.spaces.space_parsing import read_space
 from ripieno.orchestrator.search.constraint_validation import warn_of_unknown_choices
 from ripieno.orchestrator.search.earlier_search import build_scope
 from ripieno.orchestrator.search.methods.searcher_interface import Scope
-from ripieno.orchestrator.search.methods.searchers import SEARCHERS
 from ripieno.orchestrator.spec import Spec
 from ripieno.testing.simulated_search import SimulatedSearch
 

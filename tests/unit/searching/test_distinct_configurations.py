@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.spaces.search_space import Space
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space
 from ripieno.orchestrator.search.methods.duplicate_trial_avoidance import Configs, Proposals, sample_uniform
 from ripieno.orchestrator.search.methods.searcher_interface import Scope, TrialRecord
-from ripieno.orchestrator.search.methods.searchers import SEARCHERS
 from ripieno.testing.search_spaces import TRAINING, spaces
 from ripieno.testing.simulated_search import SimulatedSearch, score_bowl
 

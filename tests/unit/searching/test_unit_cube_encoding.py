@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.spaces.search_space import Config, Float, Int, Parameter, Space
 from ripieno.orchestrator.search.methods.searcher_interface import Scope
-from ripieno.orchestrator.search.methods.searchers import SEARCHERS
 from ripieno.orchestrator.search.methods.unit_cube_encoding import count_dimensions, decode_point, encode_config
 from ripieno.testing.search_spaces import spaces
 from ripieno.testing.simulated_search import SimulatedSearch

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from ripieno import simulate
+from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core.event_and_action_types import Decision, Evidence
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
@@ -24,7 +25,6 @@ from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.runtime.summary.worker_timings import Timings
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.specs_for_simulation import replace_train_options
-from ripieno.orchestrator.train.backup_workers import make_quorum
 from ripieno.orchestrator.train.strategy.lease_steps import LeaseSteps
 from ripieno.trainers.operations.all_reduce_replica import Replica
 from tests.support.digits_runs import digits_spec, make_virtual_opener

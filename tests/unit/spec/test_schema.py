@@ -40,7 +40,7 @@ def test_the_example_parses_to_its_written_values() -> None:
 
 
 def test_the_specs_quorums_are_the_registered_ones() -> None:
-    from ripieno.orchestrator.train.backup_workers import QUORUMS
+    from ripieno.orchestrator.engine.components import QUORUMS
 
     alone, spelled_out = json_schema()["$defs"]["Quorum"]["anyOf"]
     assert {*spelled_out["properties"], "first"} == set(QUORUMS)

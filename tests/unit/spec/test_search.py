@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Float
 from ripieno.orchestrator.runs.preflight import check
-from ripieno.orchestrator.search.methods.searchers import SEARCHERS
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.spec.search_section import Method
 from tests.support.digits_task import Digits

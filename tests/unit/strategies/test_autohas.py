@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure, Row, Work, WorkResult
 from ripieno.orchestrator.engine.spaces.architecture_parameters import list_covering_architectures, searches_training
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Float, Option, Parameter, Space
@@ -24,7 +25,6 @@ from ripieno.orchestrator.search.autohas.strategy.autohas_policy_metrics import 
 from ripieno.orchestrator.search.autohas.strategy.conservative_lr_candidate import add_conservative_candidate
 from ripieno.orchestrator.search.autohas.strategy.model_cost_limits import ModelCosts
 from ripieno.orchestrator.search.methods.autohas_policy import PolicySettings
-from ripieno.orchestrator.train.backup_workers import make_quorum
 from tests.support.invariant_checking_core import CheckedCore
 from tests.support.toy_problems.autohas import KINDS, strategy
 from tests.support.toy_problems.toy_problem import Answer, execute

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 
 import pytest
 
+from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure, Ref, Work
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
@@ -13,7 +14,6 @@ from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFail
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.train.backup_workers import make_quorum
 from ripieno.orchestrator.train.strategy import SyncTraining, SyncTrainingSettings
 from tests.support.toy_problems.train import make_toy_executor
 

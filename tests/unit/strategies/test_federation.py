@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, reject
 from hypothesis import strategies as st
 
+from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.engine.core.event_and_action_types import (
     Actions,
@@ -39,7 +40,7 @@ from ripieno.orchestrator.federate.strategy.settings_and_metrics import (
     summarize_round,
 )
 from ripieno.orchestrator.federate.strategy.synchronous_rounds import Federation
-from ripieno.orchestrator.train.backup_workers import Deadline, make_quorum
+from ripieno.orchestrator.train.backup_workers import Deadline
 from tests.support.invariant_checking_core import CheckedCore
 from tests.support.toy_problems import federate
 from tests.support.toy_problems.toy_problem import execute

@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ripieno._shared.loss_scale import GROWTH_INTERVAL, LossScale
+from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core.event_and_action_types import Assignment, Cause, Late, Ref, Result, Row, Work
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
@@ -25,7 +26,6 @@ from ripieno.orchestrator.runtime.strategy.learning_rate_scaling import (
     compute_lr_factor,
     list_range_test_ks,
 )
-from ripieno.orchestrator.train.backup_workers import make_quorum
 from ripieno.orchestrator.train.strategy import (
     Checkpoints,
     EarlyStopping,

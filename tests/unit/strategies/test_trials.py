@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure, Ref, Result, Row, Work, WorkResult
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Float, Option, Parameter, Space
 from ripieno.orchestrator.engine.spaces.trial_score import dominates
@@ -19,7 +20,6 @@ from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, La
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.search.methods.searcher_interface import Scope
-from ripieno.orchestrator.search.methods.searchers import SEARCHERS
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import (
     SegmentQueue,
     TrainingSegment,

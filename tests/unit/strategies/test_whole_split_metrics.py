@@ -11,6 +11,7 @@ from sklearn.metrics import roc_auc_score
 from torch import nn
 from torch.utils.data import Dataset, TensorDataset
 
+from ripieno.orchestrator.engine.components import SEARCHERS, make_quorum
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
 from ripieno.orchestrator.engine.core.event_and_action_types import Ref, Row
 from ripieno.orchestrator.engine.spaces.search_space import Float, Parameter, Space
@@ -24,10 +25,9 @@ from ripieno.orchestrator.merge.strategy.best_merge_selection import MergeStrate
 from ripieno.orchestrator.merge.strategy.merge_settings import MergeSettings, MethodChoice, Parents
 from ripieno.orchestrator.runtime.workers.work_item_execution import make_executor
 from ripieno.orchestrator.search.methods.searcher_interface import Scope
-from ripieno.orchestrator.search.methods.searchers import SEARCHERS
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
 from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
-from ripieno.orchestrator.train.backup_workers import First, make_quorum
+from ripieno.orchestrator.train.backup_workers import First
 from ripieno.orchestrator.train.strategy import SyncTraining, SyncTrainingSettings
 from ripieno.trainers import Context, Each, Split, Task
 from tests.support.invariant_checking_core import CheckedCore

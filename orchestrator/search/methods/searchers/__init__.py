@@ -1,15 +1,9 @@
 """The built-in searchers, one per file. All are pure.
 
-To add one, add a file, a line in `SEARCHERS` and a section in the manual; the spec and the contract suite follow from
-the registry. Its options are its parameters after the scope, annotated with `Meta`.
+To add one, add a file, a line in `engine/components.py` and a section in the manual; the spec and the contract suite
+follow from the registry. Its options are its parameters after the scope, annotated with `Meta`.
 """
 
-from __future__ import annotations
-
-from collections.abc import Callable, Mapping
-
-from ripieno._shared.plugins import Registry
-from ripieno.orchestrator.search.methods.searcher_interface import Searcher
 from ripieno.orchestrator.search.methods.searchers.asha_and_hyperband import Asha, Hyperband
 from ripieno.orchestrator.search.methods.searchers.bayesian_optimization import Gp, Tpe
 from ripieno.orchestrator.search.methods.searchers.cma_es import CmaEs
@@ -21,7 +15,6 @@ from ripieno.orchestrator.search.methods.searchers.random import RandomSearch, S
 from ripieno.orchestrator.search.methods.searchers.successive_halving import SuccessiveHalving
 
 __all__ = [
-    "SEARCHERS",
     "Asha",
     "CmaEs",
     "Gp",
@@ -35,22 +28,3 @@ __all__ = [
     "SuccessiveHalving",
     "Tpe",
 ]
-
-SEARCHERS: Mapping[str, Callable[..., Searcher]] = Registry(
-    "searchers",
-    {
-        "random": RandomSearch,
-        "sobol": Sobol,
-        "grid": Grid,
-        "successive_halving": SuccessiveHalving,
-        "asha": Asha,
-        "hyperband": Hyperband,
-        "median": Median,
-        "pbt": Pbt,
-        "tpe": Tpe,
-        "gp": Gp,
-        "cma_es": CmaEs,
-        "nsga2": Nsga2,
-    },
-)
-"""Searcher factories by spec name. Each takes the scope, then its options as keyword arguments."""

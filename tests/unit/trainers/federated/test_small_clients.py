@@ -9,6 +9,7 @@ import torch
 from torch import nn
 from torch.utils.data import Dataset, TensorDataset
 
+from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.event_and_action_types import Cause
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
@@ -16,7 +17,6 @@ from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
 from ripieno.orchestrator.federate.strategy.settings_and_metrics import FederationSettings, Rounds
 from ripieno.orchestrator.federate.strategy.synchronous_rounds import Federation
 from ripieno.orchestrator.runtime.workers.work_item_execution import classify_error, make_executor
-from ripieno.orchestrator.train.backup_workers import make_quorum
 from ripieno.trainers import Context, Split, Task, run_kind
 from ripieno.trainers.errors import ClientTooSmall
 from ripieno.trainers.operations import Outputs
