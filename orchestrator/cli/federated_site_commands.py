@@ -80,6 +80,7 @@ def join(
     from ripieno.orchestrator.cli.log_config import log_to_stderr
     from ripieno.orchestrator.federate.sites.site_config import SiteConfig
     from ripieno.orchestrator.federate.sites.site_process import join as take_part
+    from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
 
     cwd = Path.cwd()
     add_import_paths(cwd)
@@ -89,7 +90,7 @@ def join(
         address, certificates, data, task, (cwd,), device, patience, once, processes, spec, state, epsilon, new_budget
     )
     try:
-        take_part(config, _print_line)
+        take_part(config, _print_line, check_statically)
     except KeyboardInterrupt:
         _print_line("interrupted; left the federation")
         raise typer.Exit(130) from None

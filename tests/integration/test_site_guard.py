@@ -24,6 +24,7 @@ from ripieno.orchestrator.federate.sites.site_process import join
 from ripieno.orchestrator.federate.strategy.client_evaluation import build_evaluation_params
 from ripieno.orchestrator.federate.strategy.settings_and_metrics import build_local_params
 from ripieno.orchestrator.federate.verb_definition import build_preparation, build_settings
+from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
 from ripieno.orchestrator.runtime.workers.federated_result_validation import make_result_validator
 from ripieno.orchestrator.runtime.workers.worker_process_setup import SERVES_GUARDED_SITES, TaskSettings
 from ripieno.orchestrator.spec import Spec
@@ -416,4 +417,8 @@ def test_an_unusable_spec_or_flag_is_reported_before_connecting(bench, described
     (file := bench.folder / "spec.json").write_text(json.dumps(described))
     options = {"state": bench.records, "patience_s": 0.1, **options}
     with pytest.raises(BadInput, match=subject):
-        join(SiteConfig("127.0.0.1:1", bench.certificates / "site-north", bench.folder, spec=file, **options), print)
+        join(
+            SiteConfig("127.0.0.1:1", bench.certificates / "site-north", bench.folder, spec=file, **options),
+            print,
+            check_statically,
+        )

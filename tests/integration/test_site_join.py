@@ -24,6 +24,7 @@ from ripieno.orchestrator.engine.core.event_and_action_types import Assignment, 
 from ripieno.orchestrator.federate.sites.site_config import SiteConfig
 from ripieno.orchestrator.federate.sites.site_errors import CannotJoin, ServerUnreachable, SiteRejected
 from ripieno.orchestrator.federate.sites.site_process import join
+from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
 from ripieno.orchestrator.runtime.workers.federated_result_validation import make_result_validator
 from ripieno.orchestrator.runtime.workers.worker_process_setup import TaskSettings
 from ripieno.trainers.models.flat_parameters import FlatModel
@@ -114,7 +115,7 @@ class SiteThread:
 
     def _join(self, site: SiteConfig) -> None:
         try:
-            join(site, self.messages.append)
+            join(site, self.messages.append, check_statically)
         except Exception as error:
             self.error = error
 
@@ -233,7 +234,7 @@ def test_known_errors_are_reported_before_connecting(
 ) -> None:
     given = {"address": f"{HOST}:1", "certificates": certificates / "site-north", "data": data, **changed}
     with pytest.raises(CannotJoin, match=reason):
-        join(SiteConfig(**given), print)
+        join(SiteConfig(**given), print, check_statically)
 
 
 def test_an_unlisted_site_gets_the_reason_for_its_rejection(served: SitePool, certificates: Path, data: Path) -> None:
@@ -259,7 +260,7 @@ def test_a_site_gives_up_on_an_unreachable_server(certificates: Path, data: Path
     with socket.create_server((HOST, 0)) as free:
         address = f"{HOST}:{free.getsockname()[1]}"
     with pytest.raises(ServerUnreachable, match=r"0.3 s: .*--serve"):
-        join(SiteConfig(address, certificates / "site-north", data, patience_s=0.3), print)
+        join(SiteConfig(address, certificates / "site-north", data, patience_s=0.3), print, check_statically)
 
 
 def test_a_certificate_that_expires_during_a_run_is_reported(

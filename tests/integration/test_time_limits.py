@@ -34,6 +34,7 @@ from ripieno.orchestrator.federate.sites import site_process
 from ripieno.orchestrator.runs.client import controller_attachment
 from ripieno.orchestrator.runs.client.credentials_file import ControllerUnreachable
 from ripieno.orchestrator.runs.from_python.script_runs import ATTACH_PATIENCE_S
+from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.scripts.command.gang_launch_and_restart import (
     FAULTS_FORGOTTEN_S,
@@ -169,7 +170,7 @@ def test_a_site_gives_up_on_an_absent_server_each_time(monkeypatch, tmp_path):
         for _ in TURNS:
             check_gives_up(
                 clock,
-                lambda: site_process.join(site, print),
+                lambda: site_process.join(site, print, check_statically),
                 site.patience_s,
                 site_process.ServerUnreachable,
             )

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from math import isclose
-from typing import Any
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -20,14 +20,17 @@ from ripieno.orchestrator.federate.strategy.secure_aggregation import KINDS as S
 from ripieno.orchestrator.federate.strategy.secure_aggregation import compute_threshold
 from ripieno.orchestrator.federate.strategy.settings_and_metrics import build_local_params
 from ripieno.orchestrator.federate.verb_definition import build_preparation, build_settings
-from ripieno.orchestrator.runs.preflight.validate_spec import check_statically, read_source
 from ripieno.orchestrator.runtime.workers.worker_process_setup import SERVES_GUARDED_SITES, TaskSettings
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.fallback_values import apply_fallback
 from ripieno.orchestrator.spec.federate_section import Local
+from ripieno.orchestrator.spec.yaml_loading import Source, read_file
 from ripieno.orchestrator.train.backup_workers import Need
 from ripieno.trainers import Context
 from ripieno.trainers.operations.federate.secure_aggregation import SecureParams
+
+CheckSpec: TypeAlias = Callable[[Source, Sequence[str]], Spec]
+"""Validates a spec with overrides, without its task or data. Raises SpecInvalid."""
 
 SERVERS_OWN = frozenset({RETRY, "privacy.taken", "privacy.before", "labels", "interface"})
 """The server's counters and data description. They are neither compared with the spec nor applied."""
@@ -46,13 +49,13 @@ SPEC_KEYS = {
 """The spec keys from which settings with another name are derived."""
 
 
-def load_accepted_spec(site: SiteConfig, name: str) -> Spec | None:
+def load_accepted_spec(site: SiteConfig, name: str, check_spec: CheckSpec) -> Spec | None:
     """Read the owner's spec, if there is one, for the site with this name. Raises SpecInvalid, CannotJoin."""
     if site.spec is None:
         return None
-    source = read_source(site.spec)
+    source = read_file(site.spec)
     address = [f"serve.address={json.dumps(site.address)}"] if source.data.get("serve") else []
-    spec = check_statically(source, address)
+    spec = check_spec(source, address)
     subject = f"--spec {site.spec}"
     if spec.federate is None or spec.served is None:
         raise CannotJoin(f"{subject}: it does not set `federate: {{clients: sites}}`. Give a copy of the server's spec")

@@ -16,6 +16,7 @@ from ripieno.orchestrator.engine.core.event_and_action_types import Cause
 from ripieno.orchestrator.engine.storage.run_folder import SHARED_PREFIX
 from ripieno.orchestrator.federate.sites.accepted_spec import (
     AcceptedWork,
+    CheckSpec,
     accept_task_settings,
     flatten_settings,
     list_task_settings,
@@ -42,7 +43,7 @@ PAUSE_S = 1.0
 """Pause between two sessions."""
 
 
-def join(site: SiteConfig, report: Callable[[str], None]) -> None:
+def join(site: SiteConfig, report: Callable[[str], None], check_spec: CheckSpec) -> None:
     """Take part in successive runs at the server's address, reporting progress through `report`.
 
     Returns after one run if `site.once` is set, and otherwise when no new run appears in time.
@@ -58,7 +59,7 @@ def join(site: SiteConfig, report: Callable[[str], None]) -> None:
         report(sanitize_cell(line))  # most lines quote the server
 
     identity, address = check_config(site)
-    spec = load_accepted_spec(site, identity.name)
+    spec = load_accepted_spec(site, identity.name, check_spec)
     notify(f"accepting only the spec {site.spec}" if spec else _warn_of_open_settings(site))
     records = open_records(site, identity.name, spec, notify)
     values = Path("/dev/shm") if Path("/dev/shm").is_dir() else Path(gettempdir())
