@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, replace
 from functools import cached_property
+from pkgutil import resolve_name
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -13,6 +14,7 @@ from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.trial_log import TrialUpdate, read_trial_log
 from ripieno.orchestrator.runtime.models.trial_table_rows import TRIALS, TrialRow, build_trial_table
 from ripieno.orchestrator.runtime.summary.model_hash_verification import read_end_record
+from ripieno.orchestrator.runtime.verb_operations import RECOVER_TRIAL_LOG
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 
@@ -64,9 +66,8 @@ class StoredTrials:
         """The published trials. A bundle and the run of an earlier release have none, so their journal is replayed."""
         if (published := read_trial_log(self.files.trial_log)) is not None:
             return published
-        from ripieno.orchestrator.runs.replay.trial_log_recovery import recover_trial_log
-
-        return recover_trial_log(self.files)
+        recovered: TrialUpdate = resolve_name(RECOVER_TRIAL_LOG)(self.files)
+        return recovered
 
 
 def read_stored_trials(files: RunFolder) -> StoredTrials:

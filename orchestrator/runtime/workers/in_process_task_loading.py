@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
@@ -18,13 +19,13 @@ from ripieno.orchestrator.engine.core.event_and_action_types import (
 from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 from ripieno.orchestrator.runtime.user_code.working_directory import isolate_user_code
+from ripieno.orchestrator.runtime.verb_operations import REPEAT_LEASE
 from ripieno.orchestrator.runtime.workers.model_loading import open_previous
 from ripieno.orchestrator.runtime.workers.multi_rank_worker import make_gang_executor, route_to_gang
 from ripieno.orchestrator.runtime.workers.work_item_execution import make_executor
 from ripieno.orchestrator.runtime.workers.worker_process_setup import TaskSettings, resolve_device
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
-from ripieno.orchestrator.train.worker.lease_replay import repeat_lease
 from ripieno.trainers import Context, Split, Tensors, load_task, make_deterministic
 from ripieno.trainers.training.task_interface import describe_task
 from ripieno.trainers.weights.model_description import ModelDescription
@@ -115,6 +116,7 @@ def with_resident_outputs(execute: Execute, values: Values) -> Execute:
         values.release(outputs.values())
         return renamed, metrics
 
+    repeat_lease = resolve_name(REPEAT_LEASE)
     return lambda work: (
         (repeat_lease(work, execute_and_rename, values), {}) if work.kind == LEASE else execute_and_rename(work)
     )

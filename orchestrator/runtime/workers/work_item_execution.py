@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
-from importlib import import_module
 from math import ceil
+from pkgutil import resolve_name
 from types import TracebackType
 from typing import Any, TypeAlias
 from zlib import crc32
@@ -37,6 +37,7 @@ from ripieno.orchestrator.engine.core.event_and_action_types import (
 from ripieno.orchestrator.engine.worker_pools.executor_interface import ONLY_OUTPUTS, Execute, WorkFailed
 from ripieno.orchestrator.errors import ValueConflict, ValueMissing
 from ripieno.orchestrator.runtime.strategy.model_evaluation import EVALUATIONS
+from ripieno.orchestrator.runtime.verb_operations import RUN_FEDERATED_TRIAL, RUN_FLOWER_OPERATION
 from ripieno.orchestrator.runtime.workers.model_loading import open_previous
 from ripieno.trainers import Context, Tensors, run_kind
 from ripieno.trainers.determinism import explain_nondeterminism, get_determinism, machine
@@ -64,18 +65,15 @@ from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 OWN_PACKAGES = ("ripieno.orchestrator.", "ripieno.trainers.", "ripieno.cluster.")
 
-FEDERATED_TRIALS = "ripieno.orchestrator.search.federated.trial_isolation"
-FLOWER_PROJECTS = "ripieno.orchestrator.federate.flower.simulation.operations"
-
 RunOperation: TypeAlias = Callable[[str, Mapping[str, Tensors], Mapping[str, Json], Context], Outputs]
 
 
 def run_operation(kind: str, inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
     """Run an operation of `trainers`, or one that needs its verb's code."""
     if kind == "trial" and "federate" in params:
-        operation: Kind = import_module(FEDERATED_TRIALS).run_federated_trial
+        operation: Kind = resolve_name(RUN_FEDERATED_TRIAL)
     elif kind in (FLOWER_ROUND, FLOWER_SERVER, FLOWER_CLIENT) or _prepares_flower(kind, params, context):
-        operation = partial(import_module(FLOWER_PROJECTS).run_project_operation, kind)
+        operation = partial(resolve_name(RUN_FLOWER_OPERATION), kind)
     else:
         return run_kind(kind, inputs, params, context)
     return operation(inputs, params, context)

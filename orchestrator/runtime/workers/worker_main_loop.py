@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import cache
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Self, TypeAlias
 
 import msgspec
@@ -38,6 +39,7 @@ from ripieno.orchestrator.engine.storage.run_folder import SHARED_PREFIX
 from ripieno.orchestrator.engine.worker_pools.executor_interface import ONLY_OUTPUTS, Execute, WorkFailed, get_report
 from ripieno.orchestrator.engine.worker_pools.latency_models import Pareto, hash_to_uniform
 from ripieno.orchestrator.engine.worker_pools.protobuf_conversion import assignment_from_proto, result_to_proto
+from ripieno.orchestrator.runtime.verb_operations import ALL_REDUCE_GANG_MEMBER, ALL_REDUCE_MEMBER
 from ripieno.orchestrator.runtime.workers.host_labels import describe_host
 from ripieno.orchestrator.runtime.workers.injected_slowdown import Slowdown, sleep
 from ripieno.orchestrator.runtime.workers.nccl_network_interface import select_nccl_interface
@@ -258,10 +260,9 @@ def prepare(
     from ripieno.orchestrator.runtime.workers.batch_measurement import measure_batches
     from ripieno.orchestrator.runtime.workers.multi_rank_worker import Gang, route_to_gang
     from ripieno.orchestrator.runtime.workers.work_item_execution import classify_error, make_executor, run_operation
-    from ripieno.orchestrator.train.worker.all_reduce_participant import Member
-    from ripieno.orchestrator.train.worker.sharded_worker_all_reduce import GangMember
     from ripieno.trainers.user_code_exit_guard import is_shutdown_request
 
+    member_class, gang_member_class = map(resolve_name, (ALL_REDUCE_MEMBER, ALL_REDUCE_GANG_MEMBER))
     try:
         context = init_worker_context(training, role)
     except BaseException as error:
@@ -279,12 +280,13 @@ def prepare(
         execute = route_to_gang(single_rank, gang.execute)
         if launched is None:
             return execute
-        if not launched.gang:
-            return Member(session, launched.endpoint, context, values, execute, slow_factor, launched.extra_s).execute
-        on_cpu = replace(context, device=torch.device("cpu"))  # the GPUs belong to the ranks
-        return GangMember(
-            gang, session, launched.endpoint, on_cpu, values, execute, slow_factor, launched.extra_s
-        ).execute
+        shared = values, execute, slow_factor, launched.extra_s
+        if launched.gang:
+            on_cpu = replace(context, device=torch.device("cpu"))  # the GPUs belong to the ranks
+            execute = gang_member_class(gang, session, launched.endpoint, on_cpu, *shared).execute
+        else:
+            execute = member_class(session, launched.endpoint, context, *shared).execute
+        return execute
 
     return make
 
