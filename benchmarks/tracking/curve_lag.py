@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, chdir
+from functools import partial
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -20,6 +21,7 @@ from benchmarks.harness import Report
 from ripieno.cluster.launchers import LocalProcesses
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
+from ripieno.orchestrator.search.trial_workers import describe_trial_workers
 from ripieno.orchestrator.spec import Spec
 from tests.support.mlflow_server import MlflowServer
 from tests.support.postgresql import Server
@@ -73,7 +75,7 @@ def _watch_search(spec: Spec, database: str) -> list[float]:
         search = thread.submit(
             start,
             spec,
-            open_pool=lambda started, spec, values: open_remote_pool(started, spec, values, LocalProcesses()),
+            open_pool=partial(open_remote_pool, launcher=LocalProcesses(), describe=describe_trial_workers),
         )
         is_over = False
         while not is_over:

@@ -412,6 +412,7 @@ FEDERATE = Verb(
     _write_results,
     build_preparation,
     resolved=_resolve,
+    resolved_keys=("federate.local.privacy.before",),
     notices=describe_unused_server,
     describe_method=_describe_method,
     validate=validate_single_federation,

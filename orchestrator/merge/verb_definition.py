@@ -170,6 +170,7 @@ MERGE = Verb(
     results=_write_results,
     preparation=_build_preparation,
     resolved=_resolve,
+    resolved_keys=("merge.model", "merge.base", "merge.sources"),
     profile=_build_profile,
     keeps_source_models=True,
     describe_method=describe_chosen_method,

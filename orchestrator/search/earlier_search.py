@@ -35,6 +35,9 @@ from ripieno.orchestrator.spec.search_section import KnownTrial, Search
 if TYPE_CHECKING:
     import pyarrow as pa
 
+RESOLVED_KEYS = ("search.known", "search.start_from", "search.extends")
+"""The spec keys that `resolve_earlier_search` fills in."""
+
 CONFIG = "config."
 NEWEST = 275  # trials to keep beside the best; no sampler uses more
 

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterator, Mapping
 from math import inf, prod
 from pathlib import Path
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from ripieno._shared import behaviors
 from ripieno.cluster.text_sanitizing import sanitize_text
@@ -19,7 +19,7 @@ from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.verb.run_profile import RunProfile
 from ripieno.orchestrator.runtime.verb.unsaved_work import UnsavedTrials
 from ripieno.orchestrator.runtime.verb.verb_interface import Verb
-from ripieno.orchestrator.search.earlier_search import build_scope, count_trials, resolve_earlier_search
+from ripieno.orchestrator.search.earlier_search import RESOLVED_KEYS, build_scope, count_trials, resolve_earlier_search
 from ripieno.orchestrator.search.methods.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.search.methods.pruners import HalvingPruner, MedianPruner, Pruner
 from ripieno.orchestrator.search.methods.samplers import SAMPLERS
@@ -56,6 +56,11 @@ from ripieno.orchestrator.search.verb_definition import (
 from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.text_formatting import format_count, format_task
 from ripieno.orchestrator.train.backup_workers import First
+
+if TYPE_CHECKING:
+    from ripieno.cluster.launchers import Member
+    from ripieno.cluster.worker_connections import SessionCredentials
+    from ripieno.orchestrator.engine.journal.records import Started
 
 
 def _build_strategy(spec: Spec) -> ObjectiveTrials:
@@ -201,6 +206,12 @@ def _describe_method(spec: Spec, outcome: Outcome) -> str:
     return f"search {search.optuna_sampler or search.advisor or search.method.name}"
 
 
+def _describe_workers(started: Started, spec: Spec, endpoint: SessionCredentials) -> Iterator[Member]:
+    from ripieno.orchestrator.search.trial_workers import describe_trial_workers  # imports gRPC
+
+    return describe_trial_workers(started, spec, endpoint)
+
+
 OBJECTIVE_SEARCH = Verb(
     strategy=_build_strategy,
     quorum=lambda spec: First(),
@@ -210,6 +221,8 @@ OBJECTIVE_SEARCH = Verb(
     load_inputs=_read_pickle,
     results=write_objective_results,
     resolved=resolve_earlier_search,
+    resolved_keys=RESOLVED_KEYS,
+    members=_describe_workers,
     children=watch_trials,
     result_modules=RESULT_MODULES,
     warnings=list_warnings,

@@ -28,6 +28,7 @@ from ripieno.orchestrator.search.autohas.supernet_search_definition import (
     describe_supernet_cost,
 )
 from ripieno.orchestrator.search.earlier_search import (
+    RESOLVED_KEYS,
     build_scope,
     count_trials,
     list_extended_trials,
@@ -392,6 +393,7 @@ SEARCH = Verb(
     results=lambda finished: get_search_method(finished.spec).results(finished),
     preparation=_build_preparation,
     resolved=lambda spec: resolve_earlier_search(resolve_start(spec)),
+    resolved_keys=RESOLVED_KEYS,
     notices=list_federated_notices,
     profile=_build_profile,
     describe_method=_describe_method,

@@ -15,6 +15,7 @@ from ripieno.cluster.launchers.launcher_interface import DRAIN_SIGNAL
 from ripieno.cluster.launchers.local_launcher import LocalProcesses
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
+from ripieno.orchestrator.search.trial_workers import describe_trial_workers
 from ripieno.orchestrator.spec import Spec
 from tests.support.digits_runs import StopAfter
 from tests.support.fork_server import get_fork_server
@@ -39,7 +40,7 @@ if case != "silent":
 
 
 def open_pool(*given):
-    return open_remote_pool(*given, LocalProcesses(get_fork_server()))
+    return open_remote_pool(*given, LocalProcesses(get_fork_server()), describe=describe_trial_workers)
 
 
 @pytest.fixture

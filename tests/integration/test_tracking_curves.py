@@ -68,7 +68,9 @@ from ripieno.cluster.launchers import LocalProcesses
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
-start(Spec.model_validate_json(sys.argv[1]), open_pool=lambda *a: open_remote_pool(*a, LocalProcesses()), name="a")
+from ripieno.orchestrator.search.trial_workers import describe_trial_workers
+open_pool = lambda *given: open_remote_pool(*given, LocalProcesses(), describe=describe_trial_workers)
+start(Spec.model_validate_json(sys.argv[1]), open_pool=open_pool, name="a")
 """
 
 

@@ -23,8 +23,9 @@ from ripieno.orchestrator.runs.lifecycle.run_lifecycle import WarningLog, resume
 from ripieno.orchestrator.runs.lifecycle.worker_log_collection import RunOutput
 from ripieno.orchestrator.runs.replay.restore_backup import fetch_run
 from ripieno.orchestrator.runs.replay.weight_verification import replay
-from ripieno.orchestrator.runtime.workers.worker_launch import describe_members, open_remote_pool
+from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.search.strategy.objective_function_search import ObjectiveTrials
+from ripieno.orchestrator.search.trial_workers import describe_trial_workers
 from ripieno.orchestrator.search.trials.checkpoint_transfer import CheckpointClient, _Channel
 from ripieno.orchestrator.spec import Spec
 from tests.integration.test_objective_processes import open_pool
@@ -63,7 +64,7 @@ def open_pool_with(values_folder):
     """Return an `open_pool` whose workers find another folder in the place of the engine's."""
 
     def describe(*given):
-        for member in describe_members(*given):
+        for member in describe_trial_workers(*given):
             worker, objective, threads = json.loads(member.argument)
             yield replace(member, argument=json.dumps([worker, {**objective, "values_folder": values_folder}, threads]))
 

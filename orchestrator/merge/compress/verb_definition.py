@@ -85,6 +85,7 @@ COMPRESS = Verb(
     results=_write_results,
     preparation=_build_preparation,
     resolved=lambda spec: inherit_model_arguments(resolve_start(spec)),
+    resolved_keys=("compress.model",),
     keeps_source_models=True,
     describe_method=_describe_method,
     validate=validate_compress,

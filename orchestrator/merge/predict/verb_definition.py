@@ -156,6 +156,7 @@ PREDICT = Verb(
     load_inputs=lambda spec: {"start": _find_model(spec).path},
     results=_write_results,
     resolved=_resolve,
+    resolved_keys=("keep_journal", "predict.model", "predict.labels", "predict.interface"),
     keeps_source_models=True,
     validate=_validate,
     preflight=_check,

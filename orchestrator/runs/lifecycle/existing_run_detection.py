@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -33,12 +32,6 @@ MUTABLE_KEYS = ("state", "resources", "environment", "threads", "behavior")
 The state folder, resources and environment may change. A resumed run keeps its original thread count, which preserves
 bit-exact results, and its behavior version.
 """
-
-RESOLVED_KEYS = re.compile(
-    r"(keep_journal|(compress|merge|predict)\.model|predict\.(labels|interface)|merge\.(base|sources)"
-    r"|search\.(known|start_from|extends)|federate\.local\.privacy\.before)\b"
-)
-"""Spec keys that `Verb.resolved` fills in from other runs."""
 
 STARTUP_FILES = frozenset(
     {"spec.json", "spec.json.tmp", "code", "journal", "kept", "snapshots", "values", "resubmission.json", "backup.json"}
@@ -110,11 +103,16 @@ def find_existing_run(spec: Spec, name: str, open_keys: Iterable[str] = ()) -> P
         difference.name
         for difference in found
         if difference.name.partition(".")[0] not in MUTABLE_KEYS
-        and (has_inputs or not RESOLVED_KEYS.match(difference.name))
+        and (has_inputs or not _is_resolved(difference.name, spec))
     )
     if keys:
         raise SpecMismatch(name, str(files.path), keys)
     return files.path
+
+
+def _is_resolved(key: str, spec: Spec) -> bool:
+    """Return whether the verb fills in this key, or one that contains it, from other runs."""
+    return any(f"{key}.".startswith(f"{name}.") for name in get_verb(spec).resolved_keys)
 
 
 def _took_trials_so_far(stored: Spec, given: Spec, resolved: Spec) -> bool:

@@ -25,7 +25,6 @@ from ripieno.orchestrator.runs.location.mlflow_settings import ENCLOSING_RUN_VAR
 from ripieno.orchestrator.runs.replay.parent_runs import make_parent_variables
 from ripieno.orchestrator.runtime.result_files.run_id_file import wait_for_run_id
 from ripieno.orchestrator.runtime.workers.resource_reservations import get_worker_resources
-from ripieno.orchestrator.runtime.workers.worker_launch import describe_members
 from ripieno.orchestrator.scripts.launch.autosave_channel import AutosaveSettings
 from ripieno.orchestrator.scripts.launch.environment import (
     MLFLOW_VARIABLES,
@@ -34,6 +33,7 @@ from ripieno.orchestrator.scripts.launch.environment import (
     locate_checkpoints,
 )
 from ripieno.orchestrator.scripts.launch.external_program_worker import ENTRY
+from ripieno.orchestrator.search.trial_workers import describe_trial_workers
 from ripieno.orchestrator.spec import Spec
 
 MLFLOW_WAIT_S = 45.0
@@ -52,7 +52,7 @@ def describe_command_members(
         uri, *others = map(os.environ.get, MLFLOW_VARIABLES)
         logs_elsewhere = uri not in (None, spec.tracking.uri) or any(others)
         tracking = {} if logs_elsewhere else make_tracking_variables(spec, files, stopped)
-        members = describe_members(started, spec, endpoint, tracking)
+        members = describe_trial_workers(started, spec, endpoint, tracking)
         return [replace(member, environment={**member.environment, **parents}) for member in members]
     checkpoints = locate_checkpoints(spec.storage, files)
     if "://" not in checkpoints:

@@ -23,6 +23,7 @@ from ripieno.orchestrator.runs.location.entry_points import STORED_RUN, Call
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.preflight.check_cluster_capacity import make_capacity_check, require_capacity
 from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, read_run
+from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.runtime.environment.environment_activation import activate_environment
 from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
@@ -156,7 +157,9 @@ class _Launcher:
                 if spec.command and not spec.schedule.requeue:
                     stop_signal = guard = StopBeforeRestart(stop_signal)
                     observers = [*observers, guard]
-                describe = partial(describe_command_members, stopped=stop_signal) if spec.runs_command else None
+                describe = get_verb(spec).members
+                if spec.runs_command:
+                    describe = partial(describe_command_members, stopped=stop_signal)
                 return execute(
                     open_pool=make_ray_pool_opener(self.prestart, scaling, stop_signal, describe),
                     observers=[*observers, *heartbeat],

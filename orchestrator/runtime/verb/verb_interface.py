@@ -22,6 +22,7 @@ from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
+    from ripieno.orchestrator.runtime.workers.worker_launch import DescribeMembers
     from ripieno.trainers import Context, Tensors
     from ripieno.trainers.dry_run import DryRunPlan
 
@@ -105,6 +106,8 @@ class Verb:
         detects_stragglers: True if all rounds have one kind of work, so that timings identify stragglers and the time
             saved.
         resolved: Resolves the spec's external references before it is stored. Raises `BadInput`.
+        resolved_keys: The spec keys that `resolved` fills in from other runs.
+        members: Describes the processes to launch; None for those that run a task.
         warnings: The strategy's latest warnings, oldest first.
         children: The source of nested MLflow runs that are logged during the run, if any.
         result_modules: Slow imports of `results`, which an idle engine makes in advance.
@@ -137,6 +140,8 @@ class Verb:
     processes: Callable[[Spec], Processes] = describe_processes
     profile: Callable[[Spec], RunProfile] = build_task_profile
     keeps_source_models: bool = False
+    resolved_keys: Sequence[str] = ()
+    members: DescribeMembers | None = None
     validate: Callable[[Spec], Iterator[Violation]]
     preflight: Callable[[Spec, Context | None], Iterator[Violation]]
     dry_run: Callable[[Spec], StageDryRun | None]

@@ -21,7 +21,6 @@ from ripieno.cluster.launchers import (
     Launcher,
     Member,
     RayLauncher,
-    ResourceRequest,
     get_node_host,
     has_other_hosts,
 )
@@ -57,14 +56,10 @@ from ripieno.orchestrator.runtime.workers.start_report import start_reporter
 from ripieno.orchestrator.runtime.workers.worker_main_loop import ENTRY, WorkerSettings
 from ripieno.orchestrator.runtime.workers.worker_process_setup import GPU, TaskSettings
 from ripieno.orchestrator.runtime.workers.worker_scaling import MemberSelection, Scaling, request_workers
-from ripieno.orchestrator.search.trials import search_trial_worker
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
 
 log = structlog.get_logger(__name__)
-
-UPLOAD_S = 60.0
-"""Time for uploading the last checkpoints of a searched command that was stopped."""
 
 DescribeMembers: TypeAlias = Callable[[Started, Spec, SessionCredentials], Iterable[Member]]
 """A replacement for `describe_members`."""
@@ -221,10 +216,19 @@ def find_own_host(address: str | None) -> str:
     return "" if ip_address(local_host).is_loopback else local_host  # loopback means that Ray has a single machine
 
 
-def describe_members(
-    started: Started, spec: Spec, endpoint: SessionCredentials, tracking: Mapping[str, str] = {}
-) -> Iterator[Member]:
-    """Describe the processes to launch: any aggregator, then each worker. A searched command gets `tracking`."""
+def describe_members(started: Started, spec: Spec, endpoint: SessionCredentials) -> Iterator[Member]:
+    """Describe the processes that run a task: any aggregator, then each worker."""
+    if spec.has_aggregator:
+        settings = WorkerSettings(endpoint, f"{AGGREGATOR}-0", role=AGGREGATOR)
+        environment = build_worker_environment(spec, started.hash_seed)
+        aggregator = Member(settings.name, AGGREGATOR_ENTRY, "", get_aggregator_resources(spec), environment)
+        yield _add_task(started, spec, settings, replace(aggregator, is_aggregator=True))
+    for settings, worker in list_workers(started, spec, endpoint):
+        yield _add_task(started, spec, settings, worker)
+
+
+def list_workers(started: Started, spec: Spec, endpoint: SessionCredentials) -> Iterator[tuple[WorkerSettings, Member]]:
+    """Yield each worker's settings, and its `Member` without an argument."""
     first, max_workers = spec.section.initial_worker_count, 0 if spec.served else spec.section.max_worker_count
     needs = get_worker_resources(spec)
     slow = spec.inject.slow
@@ -232,35 +236,16 @@ def describe_members(
     late = spec.inject.delay
     delay = None if late is None else Pareto(late.pareto, late.mean_s)
     slots = spec.section.slots
-    aggregator = WorkerSettings(endpoint, f"{AGGREGATOR}-0", role=AGGREGATOR)
-    if spec.has_aggregator:
-        yield _describe_member(started, spec, aggregator, get_aggregator_resources(spec))
     hosts = count_worker_hosts(spec)
     for number in range(max_workers):
         factor = factors.get(number, 1.0)
         settings = WorkerSettings(endpoint, f"{WORKER}-{number}", slow_factor=factor, delay=delay, slots=slots)
-        yield _describe_member(started, spec, settings, needs, needed=number < first, hosts=hosts, tracking=tracking)
+        environment = build_worker_environment(spec, started.hash_seed)
+        yield settings, Member(settings.name, ENTRY, "", needs, environment, number < first, hosts)
 
 
-def _describe_member(
-    started: Started,
-    spec: Spec,
-    settings: WorkerSettings,
-    needs: ResourceRequest,
-    *,
-    needed: bool = True,
-    hosts: int = 1,
-    tracking: Mapping[str, str] = {},
-) -> Member:
-    environment = build_worker_environment(spec, started.hash_seed)
-    if spec.search is not None and spec.searches_objective:
-        argument = search_trial_worker.encode_argument(settings, spec, started, tracking)
-        member = Member(settings.name, search_trial_worker.ENTRY, argument, needs, environment, needed, hosts)
-        if not spec.search.command:
-            return member
-        grace_s = spec.search.grace_s + (UPLOAD_S if spec.storage else 0.0)
-        peer_entry = search_trial_worker.PEER_ENTRY
-        return replace(member, peer_entry=peer_entry, evictable=True, independent=True, grace_s=grace_s)
+def _add_task(started: Started, spec: Spec, settings: WorkerSettings, member: Member) -> Member:
+    needs = member.needs
     device = GPU if needs.gpu else "cpu"
     training = TaskSettings(
         spec.worker_task,
@@ -280,6 +265,4 @@ def _describe_member(
     settings = replace(settings, training=training, gang=spec.trainer is not None and settings.role == WORKER)
     # one trial may crash a worker without affecting the others
     restarts = inf if spec.section.independent else RESTARTS
-    entry = AGGREGATOR_ENTRY if settings.role == AGGREGATOR else ENTRY
-    member = Member(settings.name, entry, settings.to_json(), needs, environment, needed, hosts, FURTHER, restarts)
-    return replace(member, is_aggregator=settings.role == AGGREGATOR)
+    return replace(member, argument=settings.to_json(), peer_entry=FURTHER, restarts=restarts)

@@ -277,7 +277,7 @@ def prepare(
         run = measure_batches(run_operation)
         single_rank = slowdown.wrap_executor(make_executor(values, replace(context, interrupted=slowdown.poll), run))
         gang = Gang(training, session.folder.path, slow_factor, session.interrupted, secret=secret)
-        execute = route_to_gang(single_rank, gang.execute)
+        execute: Execute = route_to_gang(single_rank, gang.execute)
         if launched is None:
             return execute
         shared = values, execute, slow_factor, launched.extra_s
