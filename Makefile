@@ -66,12 +66,10 @@ test: $(STAMP)   ## the quick tests, including every verb, the controller on Ray
 test-all: test   ## then the slow tests: contracts, integration, end-to-end, faults and the model zoo
 	$(PYTEST) -m "slow and not soak" $(if $(SHARD),--shard $(SHARD))
 
-# Fastest first.
-SOAKED := $(addprefix tests/,compat unit zoo simulation chaos contract integration e2e)
 soak: $(STAMP)   ## long tests, then randomized tests with new seeds, for FOR seconds (default 600)
 	@seed=$$(date +%s); half=$$(($(or $(FOR),600) / 2)); end=$$((SECONDS + 2 * half)); \
-	  timeout --signal=INT $$((2 * half)) $(BIN)/python -m pytest -q -x -m soak $(SOAKED) || (($$? == 124)) || exit 1; \
-	  while ((SECONDS < end)); do for what in "tests/simulation tests/chaos" "-m hypothesis"; do echo "seed $$seed: $$what"; \
+	  timeout --signal=INT $$((2 * half)) $(BIN)/python -m pytest -q -x -m soak || (($$? == 124)) || exit 1; \
+	  while ((SECONDS < end)); do for what in "-m simulation" tests/chaos "-m hypothesis"; do echo "seed $$seed: $$what"; \
 	  left=$$((end - SECONDS)); ((left > 0)) || break; SOAK=$$seed timeout $$((left < half ? left : half)) \
 	  $(BIN)/python -m pytest -q -n logical --maxprocesses 4 $$what || (($$? == 124)) || exit 1; done; \
 	  seed=$$((seed + 1)); done

@@ -33,18 +33,20 @@ os.environ["HF_HUB_OFFLINE"] = "1"  # read at import; the `hub` fixture lifts it
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
-SLOW_FOLDERS = ("chaos", "compat", "contract", "e2e", "integration", "simulation", "unit/engine", "zoo")
-SLOW_PREFIXES = tuple(f"tests/{folder}/" for folder in SLOW_FOLDERS)
-SLOW_FILE_MARK = re.compile(rb"^pytestmark = .*pytest\.mark\.slow", re.MULTILINE)
-QUICK_TESTS = (
-    "tests/e2e/test_controller.py",  # train, federate, search and merge under a controller, on Ray
-    "tests/e2e/test_command_runs.py::test_a_failing_rank_ends_all_processes",
-    "tests/integration/test_compress_run.py::test_the_smallest_candidate",
-    "tests/integration/test_predict.py::test_each_sample_has_one_row",
-    "tests/integration/test_two_balanced_ranks.py",
-    "tests/unit/engine/test_run.py",
+SLOW_FOLDERS = ("tests/chaos/", "tests/compat/", "tests/contract/")
+SLOW_KINDS = ("integration", "e2e", "simulation")
+SLOW_FILE_MARK = re.compile(
+    rf"^pytestmark = \[?\s*pytest\.mark\.({'|'.join(SLOW_KINDS)})|^pytestmark = .*mark\.slow", re.M
 )
-"""The tests in the slow folders that `make test` runs, by the start of their IDs."""
+QUICK_TESTS = (
+    "tests/controller/test_controller_e2e.py",  # train, federate, search and merge under a controller, on Ray
+    "tests/scripts/test_command_runs.py::test_a_failing_rank_ends_all_processes",
+    "tests/merge/test_compress_run.py::test_the_smallest_candidate",
+    "tests/merge/test_predict.py::test_each_sample_has_one_row",
+    "tests/scripts/test_two_balanced_ranks.py",
+    "tests/runs/test_run.py",
+)
+"""The tests of a slow kind that `make test` runs, by the start of their IDs."""
 
 
 @pytest.fixture(autouse=True)
@@ -69,26 +71,26 @@ def _reset_log_level(request: pytest.FixtureRequest) -> None:
         structlog.reset_defaults()
 
 
-def _is_slow(test: str) -> bool:
-    return test.startswith(SLOW_PREFIXES) and not test.startswith(QUICK_TESTS)
+def _has_slow_kind(item: pytest.Item) -> bool:
+    return item.nodeid.startswith(SLOW_FOLDERS) or any(map(item.get_closest_marker, SLOW_KINDS))
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Do not import the slow files for `make test`, which would deselect all of their tests."""
-    if config.option.markexpr == "not slow and not soak" and collection_path.is_file():
-        is_marked = collection_path.suffix == ".py" and SLOW_FILE_MARK.search(collection_path.read_bytes()) is not None
+    if config.option.markexpr == "not slow and not soak" and collection_path.suffix == ".py":
         file = os.path.relpath(collection_path, config.rootpath)
-        has_quick_test = any(test.startswith(file) for test in QUICK_TESTS)
-        return is_marked or (_is_slow(file) and not has_quick_test) or None
+        is_slow = file.startswith(SLOW_FOLDERS) or SLOW_FILE_MARK.search(collection_path.read_text()) is not None
+        return (is_slow and not any(test.startswith(file) for test in QUICK_TESTS)) or None
     return None
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the slow folders, and put the many short files last so that all processes finish together."""
+    """Mark the slow kinds, and put the many short files last so that all processes finish together."""
     for item in items:
-        if _is_slow(item.nodeid) or item.get_closest_marker("standin"):  # its fork server takes seconds to start
+        is_slow = _has_slow_kind(item) and not item.nodeid.startswith(QUICK_TESTS)
+        if is_slow or item.get_closest_marker("standin"):  # its fork server takes seconds to start
             item.add_marker(pytest.mark.slow)
-    items.sort(key=lambda item: item.nodeid.startswith("tests/unit/"))
+    items.sort(key=lambda item: not _has_slow_kind(item))
 
 
 @pytest.hookimpl(tryfirst=True)

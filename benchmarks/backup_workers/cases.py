@@ -10,7 +10,7 @@ from benchmarks.backup_workers.fashion_mnist_cnn import Cnn
 from benchmarks.backup_workers.numpy_mlp import MLP
 from benchmarks.backup_workers.simulated_training import Setting
 from ripieno.orchestrator.engine.worker_pools.latency_models import Change, Latency, Pareto, ShiftedExponential, Uniform
-from tests.unit.quorum.digits_regression import digits
+from tests.train.backup_workers.digits_regression import digits
 
 EVEN = Uniform(0.999_999, 1.000_001)  # equal times, but never exactly simultaneous
 

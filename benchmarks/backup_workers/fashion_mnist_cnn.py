@@ -13,7 +13,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from ripieno.trainers import Split
 from ripieno.trainers.data import Images, fashion_mnist
-from tests.unit.quorum.sgd_simulation import Array
+from tests.train.backup_workers.sgd_simulation import Array
 
 FOLDER = Path("/usr/share/datasets/fashion-mnist")  # from the Debian package dataset-fashion-mnist
 CHECKED = 2_000  # samples on which the target loss is measured

@@ -19,7 +19,7 @@ from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, La
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.train.strategy import SyncTraining, SyncTrainingSettings
 from ripieno.orchestrator.train.strategy.sync_training_settings import LearningRate
-from tests.unit.quorum.sgd_simulation import Array, Objective
+from tests.train.backup_workers.sgd_simulation import Array, Objective
 
 WORKERS = 16
 

@@ -19,7 +19,7 @@ from benchmarks.backup_workers.simulated_training import Setting, train
 from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
 from ripieno.orchestrator.engine.worker_pools.latency_models import Change, Latency, Trace, Uniform
-from tests.unit.quorum.sgd_simulation import Array, Softmax
+from tests.train.backup_workers.sgd_simulation import Array, Softmax
 
 SEEDS = range(1_000, 1_006)
 LIMIT_S = 600.0

@@ -12,9 +12,9 @@ from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.scripts.launch.arguments import build_arguments
 from ripieno.orchestrator.spec import SpecInvalid
-from tests.integration.test_federated_experiments import NATURAL, TASKS
+from tests.search.test_federated_experiments import NATURAL, TASKS
+from tests.search.test_objective_search import SPACE, describe, run
 from tests.support.digits_runs import open_inline_pool
-from tests.unit.engine.test_objective_search import SPACE, describe, run
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ import pytest
 
 from ripieno.cluster.launchers.ray_actor import Host
 from tests.compat.release_installation import ROOT
-from tests.e2e.test_nodes import CODE
+from tests.controller.test_nodes import CODE
 
 # What released engines send and expect. Add new messages and calls, but never edit a line.
 REQUESTS = {

@@ -19,7 +19,7 @@ from ripieno.orchestrator.spec import SpecInvalid
 from tests.compat.programs.differences import DIFFERENCES
 from tests.compat.programs.session import EXAMPLE, run_programs
 from tests.compat.stored_releases import ALL, FIRST, RELEASES, SECOND
-from tests.e2e.test_manual_commands import LONG, SHORT, list_commands, run_commands
+from tests.project.test_manual_commands import LONG, SHORT, list_commands, run_commands
 from tests.support.ray_environment import make_ray_home
 from tests.support.soak_marks import soak_only
 

@@ -13,10 +13,10 @@ from safetensors.torch import load_file
 
 import ripieno
 from ripieno.orchestrator.cli.web_ui_pages import open_source
+from tests.cli.test_results_table import print_row
 from tests.compat.public_surface import invoke
 from tests.compat.stored_releases import ALL, FIRST, SECOND, WITHOUT_MODEL, Unpack, list_runs, read_json
 from tests.support.web_pages import read_view
-from tests.unit.cli.test_results_table import print_row
 
 pytestmark = pytest.mark.parametrize("release", ALL)
 

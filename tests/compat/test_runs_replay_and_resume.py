@@ -41,7 +41,7 @@ from tests.compat.stored_releases import (
     list_runs,
     read_json,
 )
-from tests.integration.test_search_on_another_machine import change_samplers
+from tests.search.test_search_on_another_machine import change_samplers
 from tests.support.fork_server import get_fork_server
 from tests.support.trial_tables import read_trials
 

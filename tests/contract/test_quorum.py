@@ -10,7 +10,7 @@ import pytest
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
 from ripieno.orchestrator.engine.core.event_and_action_types import Decision, Evidence, Json
 from ripieno.testing.test_quorums import *  # noqa: F403
-from tests.unit.quorum.sgd_simulation import Cluster, NoisyQuadratic, shifted_exponential
+from tests.train.backup_workers.sgd_simulation import Cluster, NoisyQuadratic, shifted_exponential
 
 
 @pytest.mark.parametrize("through_json", [False, True], ids=["in memory", "through snapshots"])

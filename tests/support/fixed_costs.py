@@ -14,6 +14,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[2]
 
 _images: dict[str, bytes] = {}
@@ -40,6 +42,13 @@ def draw_every_plot() -> Iterator[None]:
         yield
     finally:
         _reuse_images = True
+
+
+@pytest.fixture(autouse=True, scope="module")
+def every_plot_drawn() -> Iterator[None]:
+    """For the `conftest.py` of a folder whose tests check plots."""
+    with draw_every_plot():
+        yield
 
 
 @cache

@@ -214,19 +214,19 @@ ANY: Options = {
 }
 NOT_VARIED = {
     "own_training",  # needs a task with fit_client
-    "keep_best",  # see tests/integration/test_named_clients.py
+    "keep_best",  # see tests/federate/test_named_clients.py
     *("workers", "clients", "rounds", "trials", "space", "mode"),  # set in every spec here
     *("start_from", "continues", "registered_as", "sources", "base", "weights_in", "so_far"),  # need other runs
     *("trainer", "budget_gpu_s"),  # set by the caller, or needs GPUs
-    *("compile", "tf32", "activation_checkpointing", "profile"),  # see tests/integration/test_compute_options.py
-    *("sparse", "watch"),  # see tests/integration/test_step_hooks.py
+    *("compile", "tf32", "activation_checkpointing", "profile"),  # see tests/trainers/test_compute_options.py
+    *("sparse", "watch"),  # see tests/train/test_step_hooks.py
     *("objective", "command", "trial_resources"),  # without a task
     *("reuse_processes", "argument_style", "processes", "grace_s", "wandb"),  # likewise
-    *("extends", "inherited_trials", "optuna_sampler", "advisor"),  # see tests/integration/test_search_api.py
-    *("weighting", "client_state", "target"),  # see tests/integration/test_federated_experiments.py
-    "balance",  # needs leases; see tests/simulation/test_balanced_tasks.py
-    "rebatch",  # needs Task.sample_costs; see tests/integration/test_rebatched_tasks.py
-    "callbacks",  # see tests/integration/test_user_logging.py
+    *("extends", "inherited_trials", "optuna_sampler", "advisor"),  # see tests/search/test_search_api.py
+    *("weighting", "client_state", "target"),  # see tests/search/test_federated_experiments.py
+    "balance",  # needs leases; see tests/train/test_balanced_tasks_simulation.py
+    "rebatch",  # needs Task.sample_costs; see tests/train/test_rebatched_tasks.py
+    "callbacks",  # see tests/tracking/test_user_logging_integration.py
     "exchange_dtype",  # not bit-exact
     *("secure_aggregation", "overlap", "start"),  # see SECURE, OVERLAP and `_add_pretrained_start`
 }

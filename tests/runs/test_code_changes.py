@@ -1,0 +1,208 @@
+"""Resume, replay and inspection after Ripieno or the task has changed."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import pytest
+from structlog.testing import capture_logs
+
+from ripieno.orchestrator.engine.core.event_and_action_types import (
+    Decision,
+    EventBatch,
+    Evidence,
+    Work,
+    WorkerAvailability,
+)
+from ripieno.orchestrator.engine.journal import snapshots
+from ripieno.orchestrator.engine.journal.code_version import CodeVersion, get_code_version
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.journal.records import Resumed, Snapshot, Started
+from ripieno.orchestrator.errors import DecisionMismatch
+from ripieno.orchestrator.runs.lifecycle import run_folder_creation as record
+from ripieno.orchestrator.runs.lifecycle import run_lifecycle
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.replay.journal_replay import replay_decisions
+from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Static
+from ripieno.orchestrator.train.strategy.sync_training import SyncTraining
+from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
+
+pytestmark = pytest.mark.integration
+
+
+OLD = CodeVersion("0.0.9", "0" * 64, get_code_version().computes)
+QUORUM = {"static": {"k": 3}}
+
+
+def other_decision(self: Static, evidence: Evidence) -> Decision:
+    return Decision(1, "another mind")
+
+
+def stopped(state: Path, batches: int = 20) -> Outcome:
+    stop = StopAfter(batches)
+    return start(
+        digits_spec(state, quorum=QUORUM, epochs=1), open_pool=open_inline_pool, observers=[stop], stop=stop, name="run"
+    )
+
+
+@pytest.fixture
+def old_code(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
+    """Until undone, new runs are recorded as written by another version of Ripieno."""
+    with monkeypatch.context() as patch:
+        for module in (record, run_lifecycle, snapshots):
+            patch.setattr(module, "get_code_version", lambda: OLD)
+        yield patch
+
+
+def test_every_record_names_the_ripieno_version_that_wrote_it(tmp_path: Path) -> None:
+    run = stopped(tmp_path)
+    resume(run.folder, open_pool=open_inline_pool)
+    records = list(JournalReader(run.folder / "journal").records())
+    written = [record.code for record in records if isinstance(record, Started | Resumed | Snapshot)]
+    assert len(written) >= 4
+    assert set(written) == {get_code_version()}
+    assert all(batch.decisions for batch in [record for record in records if isinstance(record, EventBatch)][-10:])
+
+
+def test_a_resume_with_diverging_decisions_is_refused_and_names_both_versions(
+    tmp_path: Path, old_code: pytest.MonkeyPatch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = stopped(tmp_path)
+    old_code.undo()
+    before = list(JournalReader(run.folder / "journal").records())
+    with monkeypatch.context() as otherwise:
+        otherwise.setattr(Static, "decide", other_decision)
+        with pytest.raises(DecisionMismatch) as refused:
+            resume(run.folder, open_pool=open_inline_pool)
+        assert refused.value.exit_code == 2
+        assert str(OLD) in str(refused.value)
+        assert str(get_code_version()) in str(refused.value)
+    assert list(JournalReader(run.folder / "journal").records()) == before
+    assert resume(run.folder, open_pool=open_inline_pool).outcome == "done"
+
+
+@pytest.mark.parametrize("snapshot", [True, False], ids=["stopped", "killed before its first snapshot"])
+def test_decisions_since_the_last_snapshot_are_compared_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, snapshot: bool
+) -> None:
+    run = stopped(tmp_path)
+    if not snapshot:
+        for file in (run.folder / "snapshots").iterdir():
+            file.unlink()
+    monkeypatch.setattr(Static, "decide", other_decision)
+    if snapshot:  # same code, so earlier decisions are trusted
+        assert resume(run.folder, open_pool=open_inline_pool).outcome == "done"
+    else:
+        with pytest.raises(DecisionMismatch):
+            resume(run.folder, open_pool=open_inline_pool)
+
+
+def test_a_changed_work_request_counts_as_a_changed_decision(
+    tmp_path: Path, old_code: pytest.MonkeyPatch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = stopped(tmp_path)
+    old_code.undo()
+    original_ask = SyncTraining.ask
+
+    def other_work(self: SyncTraining, idle: WorkerAvailability) -> Sequence[Work]:
+        return [work._replace(params={**work.params, "new": 1}) for work in original_ask(self, idle)]
+
+    monkeypatch.setattr(SyncTraining, "ask", other_work)
+    with pytest.raises(DecisionMismatch):
+        resume(run.folder, open_pool=open_inline_pool)
+
+
+def test_a_run_resumes_if_only_explanations_changed(
+    tmp_path: Path, old_code: pytest.MonkeyPatch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = stopped(tmp_path)
+    old_code.undo()
+    decide = Static.decide
+    monkeypatch.setattr(Static, "decide", lambda self, evidence: decide(self, evidence)._replace(why="put better"))
+    with capture_logs() as logs:
+        done = resume(run.folder, open_pool=open_inline_pool)
+    assert done.outcome == "done"
+    (other,) = [line for line in logs if line["event"] == "other_code"]
+    assert (other["before"], other["now"]) == (str(OLD), str(get_code_version()))
+    again = replay(run.folder)
+    assert again.same
+    assert again.needs == (f"{OLD} and then {get_code_version()}; this is {get_code_version()}",)
+
+
+def test_a_replay_that_differs_names_the_code_that_it_needs(
+    tmp_path: Path, old_code: pytest.MonkeyPatch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = start(digits_spec(tmp_path, quorum=QUORUM, epochs=1), open_pool=open_inline_pool)
+    old_code.undo()
+    assert replay(run.folder).same
+    monkeypatch.setattr(Static, "decide", other_decision)
+    again = replay(run.folder)
+    assert not again.same
+    assert str(OLD) in again.needs[0]
+    with pytest.raises(DecisionMismatch, match="0\\.0\\.9"):
+        list(replay_decisions(run.folder))
+
+
+TASK = """
+from helper import WIDTH
+from tests.support.digits_task import Digits as Base
+
+class Digits(Base):
+    pass
+"""
+
+
+@pytest.fixture
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    monkeypatch.syspath_prepend(str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "own_task.py").write_text(TASK)
+    (tmp_path / "helper.py").write_text("WIDTH = 16\n")
+    yield tmp_path
+    for name in ("own_task", "helper"):
+        sys.modules.pop(name, None)
+
+
+def test_a_changed_task_is_reported_with_its_files(project: Path) -> None:
+    stop = StopAfter(20)
+    spec = Spec.model_validate(digits_spec(project).model_dump() | {"task": "own_task:Digits"})
+    run = start(spec, open_pool=open_inline_pool, observers=[stop], stop=stop)
+    (project / "helper.py").write_text("WIDTH = 32\n")
+    with capture_logs() as logs:
+        resume(run.folder, open_pool=open_inline_pool)
+    assert [line["files"] for line in logs if line["event"] == "task_changed"] == ["helper.py"]
+    assert ["helper.py" in need for need in replay(run.folder).needs] == [True]
+
+
+FROM_A_FILE = """
+from pathlib import Path
+from torch.utils.data import Subset
+from tests.support.digits_task import Digits as Base
+
+class Digits(Base):
+    def data(self, split):
+        rows = [int(row) for row in Path("rows").read_text().split()]
+        return Subset(super().data(split), rows) if split == "train" else super().data(split)
+"""
+
+
+@pytest.mark.parametrize(
+    ("rows", "splits"),
+    [(range(1000), []), (range(1100), ["train"]), (range(1000)[::-1], ["train"]), (range(1, 1001), ["train"])],
+    ids=["the same", "more", "in another order", "others"],
+)
+def test_changed_data_are_reported_by_replay_and_resume(project: Path, rows: range, splits: list[str]) -> None:
+    (project / "own_task.py").write_text(FROM_A_FILE)
+    (project / "rows").write_text(" ".join(map(str, range(1000))))
+    spec, stop = Spec.model_validate(digits_spec(project).model_dump() | {"task": "own_task:Digits"}), StopAfter(20)
+    run = start(spec, open_pool=open_inline_pool, observers=[stop], stop=stop)
+    (project / "rows").write_text(" ".join(map(str, rows)))
+    assert [need.split()[-3] for need in replay(run.folder).needs] == splits
+    with capture_logs() as logs:
+        assert resume(run.folder, open_pool=open_inline_pool).outcome == "done"
+    assert [line["splits"] for line in logs if line["event"] == "data_changed"] == splits
