@@ -27,7 +27,7 @@ BRIEFLY := awk '/^Collecting / && ++found % 40 == 0 { print "  " found " package
 install = $(PIP) --quiet uv && $(UV) --editable '$(1)' 2>&1 | { grep -v '^ ' || true; } \
 	|| { echo "uv failed; falling back to pip"; $(PIP) --editable '$(1)' | $(BRIEFLY); }
 
-.PHONY: help run train test test-all soak check docs format protos install clean
+.PHONY: help run train test test-all test-change soak check docs format protos install clean
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 15
 
@@ -62,9 +62,12 @@ PYTEST := $(BIN)/python -m pytest -n $$(($$(getconf _NPROCESSORS_ONLN) + 1)) --m
 test: $(STAMP)   ## the quick tests, including every verb, the controller on Ray and two balanced ranks
 	$(PYTEST) -m "not slow and not soak"
 
-# CI sets SHARD, such as 3/56, to leave out the tests of .ci/rotation.txt that are not due.
 test-all: test   ## then the slow tests: contracts, integration, end-to-end, faults and the model zoo
-	$(PYTEST) -m "slow and not soak" $(if $(SHARD),--shard $(SHARD))
+	$(PYTEST) -m "slow and not soak"
+
+test-change: test ## then the main paths, and all tests of the packages that differ from BASE (default: origin/HEAD)
+	@folder=$$(mktemp -d) && trap 'rm -rf "$$folder"' EXIT && $(BIN)/python -m tests.ci.selection "$$folder" && \
+	  $(PYTEST) -m '' --selection "$$folder/selected"
 
 soak: $(STAMP)   ## long tests, then randomized tests with new seeds, for FOR seconds (default 600)
 	@seed=$$(date +%s); half=$$(($(or $(FOR),600) / 2)); end=$$((SECONDS + 2 * half)); \

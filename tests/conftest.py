@@ -15,7 +15,7 @@ from hypothesis.internal.conjecture import providers
 
 from tests.support.fixed_costs import patch_imported_modules
 
-pytest_plugins = ["tests.support.ci_accounting"]
+pytest_plugins = ["tests.ci.plugin"]
 
 gc.set_threshold(50_000)  # at the default of 700, collections take a fifth of the time of imports
 

@@ -36,6 +36,7 @@ SPEC = {
 
 pytestmark = [
     pytest.mark.e2e,
+    pytest.mark.alone,
     pytest.mark.soak,
     pytest.mark.skipif(CHROMIUM is None, reason="apt-get install chromium"),
 ]

@@ -14,6 +14,7 @@ from tests.support.team_cluster import start_team, start_ui
 
 pytestmark = [
     pytest.mark.e2e,
+    pytest.mark.alone,
     pytest.mark.soak,
     pytest.mark.timeout(900),
     pytest.mark.skipif(CHROMIUM is None, reason="apt-get install chromium"),

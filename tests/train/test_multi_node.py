@@ -17,6 +17,7 @@ from tests.support.weight_hashing_task import HASHES
 
 pytestmark = [
     pytest.mark.e2e,
+    pytest.mark.alone,
     pytest.mark.soak,
     pytest.mark.timeout(900),
     pytest.mark.skipif(bool(find_missing_requirement()), reason=find_missing_requirement()),

@@ -54,6 +54,7 @@ def train(name: str, state: Path, tracking: Any = None, **options: Any) -> Outco
 
 
 @pytest.mark.soak
+@pytest.mark.alone
 @pytest.mark.parametrize(
     "name", ["Films", "Decoder", "Tags", "Speech", "SpeechAdapter", "Summaries", "Answers", "Masked"]
 )
@@ -389,6 +390,7 @@ def test_the_mlflow_model_loads_and_accepts_text(tasks: Any, tmp_path: Path, nam
 
 
 @pytest.mark.soak
+@pytest.mark.alone
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("hub")
 def test_a_csv_fine_tune_is_exported_and_registered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,1 @@
+"""The selection of tests for `.ci/run`, and the count of their outcomes. Start at `selection.py`."""
