@@ -15,7 +15,6 @@ from typing import Any
 from torch import Tensor, nn
 
 from benchmarks.harness import Report
-from ripieno.cluster.launchers import LocalProcesses
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.engine.journal.records import Started
@@ -23,6 +22,7 @@ from ripieno.orchestrator.engine.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
+from ripieno.testing.local_launcher import LocalProcesses
 from ripieno.trainers import Weighted
 from tests.support.digits_task import Digits
 

@@ -16,13 +16,13 @@ from unittest.mock import patch
 from benchmarks.backup_workers import variable_batch_tasks as tasks
 from benchmarks.harness import Report
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.cluster.launchers import LocalProcesses
 from ripieno.orchestrator.engine.core.event_and_action_types import Actions, ClosedRound, EventBatch
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runtime.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.runtime.workers.ray_prestart import WORKER_MODULES, build_base_environment
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
+from ripieno.testing.local_launcher import LocalProcesses
 
 QUORUMS = ("full", "dynamic")
 GPT = {"batch_size": 2, "optimizer": {"name": "adamw", "lr": 0.003}, "evaluate_every": {"rounds": 5}}

@@ -9,10 +9,11 @@ from contextlib import suppress
 from dataclasses import replace
 from threading import Thread
 
-from ripieno.cluster.launchers import LocalProcesses, Member
+from ripieno.cluster.launchers import Member
 from ripieno.cluster.launchers.launcher_interface import Watcher
 from ripieno.orchestrator.engine.core.event_and_action_types import WORKER
 from ripieno.orchestrator.runtime.workers.worker_main_loop import WorkerSettings
+from ripieno.testing.local_launcher import LocalProcesses
 
 HOST = "127.0.0.1"
 PIECE_BYTES = 1 << 16

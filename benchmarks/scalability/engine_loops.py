@@ -12,7 +12,6 @@ from ripieno.orchestrator.engine.components import SEARCHERS, make_quorum
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Json, Ref, Work
-from ripieno.orchestrator.engine.journal.in_memory_journal import MemoryJournal
 from ripieno.orchestrator.engine.journal.records import Snapshot
 from ripieno.orchestrator.engine.spaces.search_space import Float, Parameter, Space
 from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
@@ -30,6 +29,7 @@ from ripieno.orchestrator.search.strategy.checkpointed_trial_training import Tri
 from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
 from ripieno.orchestrator.train.backup_workers import First, Full
 from ripieno.orchestrator.train.strategy import SyncTraining, SyncTrainingSettings
+from ripieno.testing.in_memory_journal import MemoryJournal
 
 WORKERS = 8
 MODEL_BASED, SUGGESTIONS = ("tpe", "gp", "nsga2"), 8

@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from ripieno.cluster.launchers import LocalProcesses, Member, Watcher
+from ripieno.cluster.launchers import Member, Watcher
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.engine.core.engine_interfaces import Pool
 from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
@@ -18,6 +18,7 @@ from ripieno.orchestrator.runtime.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.runtime.workers.ray_prestart import select_fork_server
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
+from ripieno.testing.local_launcher import LocalProcesses
 
 ENTRY = "benchmarks.search_throughput.task:serve"
 

@@ -12,7 +12,6 @@ from typing import Self, cast
 
 from benchmarks.step_overhead.task import BATCH_SIZE, OPTIMIZER, SAMPLES, SEED, WARM_UP, WIDTHS
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.cluster.launchers import LocalProcesses
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.engine.core.engine_interfaces import Pool
 from ripieno.orchestrator.engine.core.event_and_action_types import TERMS, Actions, Assignment, EventBatch, Joined
@@ -22,6 +21,7 @@ from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.train.strategy.lease_messages import decode_terms, encode_message
+from ripieno.testing.local_launcher import LocalProcesses
 
 
 class Windows:

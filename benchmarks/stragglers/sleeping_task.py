@@ -15,13 +15,13 @@ from benchmarks.stragglers.cases import CASES, MICRO_BATCH_S, RANKS, WARM_UP_STE
 from benchmarks.stragglers.sleeping_ranks import WIDTH, SleepingLayer
 from ripieno import Split, Task
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.cluster.launchers import LocalProcesses
 from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runtime.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.runtime.workers.ray_prestart import WORKER_MODULES, build_base_environment
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
+from ripieno.testing.local_launcher import LocalProcesses
 
 ACCUMULATE = 8
 PER_STEP = RANKS * ACCUMULATE

@@ -18,11 +18,11 @@ from urllib.request import urlopen
 import psycopg
 
 from benchmarks.harness import Report
-from ripieno.cluster.launchers import LocalProcesses
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.search.trial_workers import describe_trial_workers
 from ripieno.orchestrator.spec import Spec
+from ripieno.testing.local_launcher import LocalProcesses
 from tests.support.mlflow_server import MlflowServer
 from tests.support.postgresql import Server
 from tests.support.tracked_runs import until

@@ -25,7 +25,6 @@ from benchmarks.harness import Report
 from benchmarks.step_overhead.ours import Windows
 from benchmarks.step_overhead.task import SAMPLES, Layers
 from benchmarks.tracking.curve_lag import measure_lag
-from ripieno.cluster.launchers import LocalProcesses
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.engine.core.engine_interfaces import Pool
 from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
@@ -34,6 +33,7 @@ from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking import Destination, FinalRecord, Tracker
+from ripieno.testing.local_launcher import LocalProcesses
 from ripieno.trainers import Weighted
 from tests.support.mlflow_server import MlflowServer
 from tests.support.tracked_runs import until

@@ -11,7 +11,6 @@ from ripieno.cluster.launchers.launcher_interface import (
     Watcher,
     is_self_inflicted,
 )
-from ripieno.cluster.launchers.local_launcher import LocalProcesses
 from ripieno.cluster.launchers.node_labels import GPU_TYPE, exclude_values, matches_labels
 from ripieno.cluster.launchers.node_liveness import get_node_host
 from ripieno.cluster.launchers.ray_connection import connect_to_ray
@@ -34,7 +33,6 @@ __all__ = [
     "ClusterBusy",
     "ClusterError",
     "Launcher",
-    "LocalProcesses",
     "Member",
     "NoCluster",
     "RayJobs",

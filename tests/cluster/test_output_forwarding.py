@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.cluster.launchers import LocalProcesses, Member
+from ripieno.cluster.launchers import Member
 from ripieno.cluster.log_streaming import OUTPUT_ENV, OutputConnection, stdout_forwarding
 from ripieno.cluster.log_streaming.line_splitting import MAX_LINE_CHARS, LineSplitter
 from ripieno.cluster.log_streaming.log_sender import SYNC, TEXT
@@ -17,6 +17,7 @@ from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.stdout_log_files import OutputLog, OutputReader
 from ripieno.orchestrator.runs.lifecycle.worker_log_collection import RunOutput
 from ripieno.orchestrator.runs.terminal.worker_output_filter import TAIL_LINES, TERMINAL, OutputEcho
+from ripieno.testing.local_launcher import LocalProcesses
 from tests.support.forked_command import Command
 
 SECRET = "s3cr3t/'value"

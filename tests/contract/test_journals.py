@@ -17,9 +17,9 @@ from ripieno.orchestrator.engine.core.event_and_action_types import (
     Result,
 )
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
-from ripieno.orchestrator.engine.journal.in_memory_journal import MemoryJournal
 from ripieno.orchestrator.engine.journal.records import Ended, Record, Resumed, Snapshot, Started
 from ripieno.orchestrator.errors import JournalDamaged
+from ripieno.testing.in_memory_journal import MemoryJournal
 
 RUN = "r-7f3"
 STARTED = Started(RUN, {"train": {"workers": 4}}, "0" * 64, "0.1.0", {"threads": 1}, 0, "2025-11-23T20:00:00Z")

@@ -11,7 +11,6 @@ from pathlib import Path
 import psutil
 import pytest
 
-from ripieno.cluster.launchers import LocalProcesses
 from ripieno.cluster.shared_memory_cleanup import OWNER
 from ripieno.cluster.worker_connections.chunked_tensor_transfer import CHUNK_BYTES
 from ripieno.cluster.worker_connections.grpc_settings import TOKEN_FILE
@@ -20,6 +19,7 @@ from ripieno.orchestrator.engine.storage.run_folder import SHARED_PREFIX
 from ripieno.orchestrator.engine.worker_pools import pending_request_timeouts
 from ripieno.orchestrator.errors import ValueStoreFull
 from ripieno.protos import ripieno_pb2 as pb
+from ripieno.testing.local_launcher import LocalProcesses
 from tests.contract.test_pools import History
 from tests.support.fork_server import get_fork_server
 from tests.support.remote_pool import OwnedPool, PoolHarness, members

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
-from ripieno.cluster.launchers import LocalProcesses
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.engine.core.engine_interfaces import Pool
 from ripieno.orchestrator.engine.core.event_and_action_types import Actions, Cause, EventBatch, Left
@@ -21,6 +20,7 @@ from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.shared_sections import Resources
+from ripieno.testing.local_launcher import LocalProcesses
 from tests.support.digits_runs import StopAfter, open_inline_pool
 from tests.support.fork_server import get_fork_server
 

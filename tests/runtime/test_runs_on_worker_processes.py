@@ -14,7 +14,7 @@ from threading import Event
 
 import pytest
 
-from ripieno.cluster.launchers import LocalProcesses, Member
+from ripieno.cluster.launchers import Member
 from ripieno.cluster.launchers.launcher_interface import Watcher
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections.connected_worker_state import Peer, Stream
@@ -38,6 +38,7 @@ from ripieno.orchestrator.runtime.workers.worker_launch import OpenPool, open_re
 from ripieno.orchestrator.runtime.workers.worker_main_loop import WorkerSettings
 from ripieno.orchestrator.spec import Spec, Times
 from ripieno.protos.ripieno_pb2 import Chunk
+from ripieno.testing.local_launcher import LocalProcesses
 from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 from tests.support.digits_task import Digits
 from tests.support.fork_server import get_fork_server

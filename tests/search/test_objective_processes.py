@@ -12,11 +12,11 @@ from mlflow import MlflowClient
 
 import ripieno
 from ripieno.cluster.launchers.launcher_interface import DRAIN_SIGNAL
-from ripieno.cluster.launchers.local_launcher import LocalProcesses
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.search.trial_workers import describe_trial_workers
 from ripieno.orchestrator.spec import Spec
+from ripieno.testing.local_launcher import LocalProcesses
 from tests.support.digits_runs import StopAfter
 from tests.support.fork_server import get_fork_server
 from tests.support.message_assertions import Mentions

@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.cluster.launchers.local_launcher import LocalProcesses
 from ripieno.cluster.log_streaming import OUTPUT_ENV
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.tensor_store.saved_checkpoints import CheckpointReplaced, copy_saved_checkpoint
@@ -28,6 +27,7 @@ from ripieno.orchestrator.search.strategy.objective_function_search import Objec
 from ripieno.orchestrator.search.trial_workers import describe_trial_workers
 from ripieno.orchestrator.search.trials.checkpoint_transfer import CheckpointClient, _Channel
 from ripieno.orchestrator.spec import Spec
+from ripieno.testing.local_launcher import LocalProcesses
 from tests.search.test_objective_processes import open_pool
 from tests.support.digits_runs import StopAfter
 from tests.support.fork_server import get_fork_server

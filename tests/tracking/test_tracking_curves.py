@@ -64,7 +64,7 @@ if __name__ == "__main__":
 """
 ENGINE = """
 import sys
-from ripieno.cluster.launchers import LocalProcesses
+from ripieno.testing.local_launcher import LocalProcesses
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool

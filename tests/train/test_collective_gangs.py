@@ -11,10 +11,10 @@ from dataclasses import asdict
 import pytest
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
-from ripieno.cluster.launchers import LocalProcesses
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec.shared_sections import Resources
+from ripieno.testing.local_launcher import LocalProcesses
 from tests.runtime.test_gangs import forked, make_spec
 from tests.support.digits_runs import open_inline_pool
 from tests.support.fork_server import get_fork_server

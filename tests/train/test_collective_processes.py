@@ -14,7 +14,6 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
 
-from ripieno.cluster.launchers import LocalProcesses
 from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Left, Result
 from ripieno.orchestrator.engine.storage.run_folder import get_shared_memory_path
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
@@ -22,6 +21,7 @@ from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.runtime.workers.worker_main_loop import WorkerSettings
 from ripieno.orchestrator.train.strategy.lease_messages import decode_report
+from ripieno.testing.local_launcher import LocalProcesses
 from ripieno.trainers import Context, Split
 from ripieno.trainers.operations.all_reduce_replica import Replica
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS

@@ -10,7 +10,6 @@ import pytest
 import torch
 from torch import nn
 
-from ripieno.cluster.launchers import LocalProcesses
 from ripieno.orchestrator.engine.core.event_and_action_types import Result
 from ripieno.orchestrator.engine.storage.run_folder import get_shared_memory_path
 from ripieno.orchestrator.engine.tensor_store import garbage_collection_roots
@@ -19,6 +18,7 @@ from ripieno.orchestrator.runs.lifecycle.engine_event_loop import run_now
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
+from ripieno.testing.local_launcher import LocalProcesses
 from ripieno.trainers.models.flat_parameters import FlatModel
 from tests.support.digits_runs import digits_spec
 from tests.support.fork_server import get_fork_server

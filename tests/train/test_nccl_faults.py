@@ -9,11 +9,11 @@ import pytest
 import torch
 
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.cluster.launchers import LocalProcesses
 from ripieno.orchestrator.engine.core.event_and_action_types import Cause
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
+from ripieno.testing.local_launcher import LocalProcesses
 from ripieno.trainers.devices import occupy_stream
 from ripieno.trainers.errors import BackwardTimeout, ExchangeAborted
 from ripieno.trainers.gradient_exchange import nccl_backend

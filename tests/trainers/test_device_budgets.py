@@ -9,10 +9,10 @@ import pytest
 import torch
 
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.cluster.launchers import LocalProcesses
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
+from ripieno.testing.local_launcher import LocalProcesses
 from ripieno.trainers import Context, Weighted, fingerprint, run_kind
 from ripieno.trainers.errors import ModelChanged, NonFinite
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient

@@ -10,10 +10,10 @@ from structlog.testing import capture_logs
 from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch
 from ripieno.orchestrator.engine.journal.code_version import get_code_version
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
-from ripieno.orchestrator.engine.journal.in_memory_journal import MemoryJournal
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.journal.snapshots import RestorePoint, Snapshots
 from ripieno.orchestrator.errors import JournalDamaged
+from ripieno.testing.in_memory_journal import MemoryJournal
 
 STARTED = Started("r-7f3", {}, "", "", None, 0, "")
 

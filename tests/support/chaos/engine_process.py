@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import ripieno.orchestrator.runs.lifecycle.start_and_resume
-from ripieno.cluster.launchers import LocalProcesses, Member, Watcher
+from ripieno.cluster.launchers import Member, Watcher
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.engine.core.engine_interfaces import Pool
@@ -19,6 +19,7 @@ from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
 from ripieno.orchestrator.runtime.workers.worker_launch import OpenPool, open_remote_pool
 from ripieno.orchestrator.runtime.workers.worker_main_loop import WorkerSettings
 from ripieno.orchestrator.spec import Spec
+from ripieno.testing.local_launcher import LocalProcesses
 from tests.support.chaos.task import MEMBER
 from tests.support.fork_server import get_fork_server
 
