@@ -1,4 +1,8 @@
-"""Everything that decides what runs and when."""
+"""Everything that decides what runs and when.
+
+Each package imports only those after it: `cli`, `controller`, `runs`, `merge`, `search`, `federate`, `scripts`,
+`train`, `tracking`, `runtime`, `spec`, `engine`.
+"""
 
 from importlib import import_module
 

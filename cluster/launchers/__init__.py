@@ -1,4 +1,4 @@
-"""Launchers that start, monitor and restart worker processes, locally or on Ray."""
+"""Launchers that start, monitor and restart worker processes on Ray."""
 
 from ripieno.cluster.launchers.capacity_check import check_fits
 from ripieno.cluster.launchers.errors import CannotFit, ClusterBusy, ClusterError, NoCluster, StartFailed, TokenRefused

@@ -1,4 +1,8 @@
-"""The command line: `ripieno`, or `python -m ripieno`."""
+"""The command line, `ripieno` or `python -m ripieno`, and the project templates of `ripieno new`.
+
+Start at `app.py`, which lists the commands; `foreground_run.py` is `ripieno run`. It has no part of `trainers/` or
+`cluster/`.
+"""
 
 import atexit
 import faulthandler

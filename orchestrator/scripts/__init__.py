@@ -1,4 +1,5 @@
-"""`balance` and `BackupWorkers`, which run in the processes of a script. Start at `balancing/balanced_epoch.py`.
+"""Users' own scripts: their launcher, `balance`, `BackupWorkers` and automatic checkpoints.
 
-Users' pickles name the modules `backup_workers` and `transformers_trainer`, so those must stay where they are.
+Start at `command/verb_definition.py` for the engine's side, and at `balancing/balanced_epoch.py` for the script's. Its
+part of `cluster/` is `subprocess_supervision.py`. It shares `trainers/gradient_exchange/` with `train`.
 """

@@ -1,4 +1,4 @@
-"""The place in the user's script from which Ripieno was called, for messages."""
+"""The frames of the user's script on the stack: the line that called Ripieno, and the script's variables."""
 
 from __future__ import annotations
 

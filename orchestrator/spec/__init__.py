@@ -1,4 +1,8 @@
-"""The spec: its schema, its parser and its validation rules."""
+"""The spec: its schema, its parser and its validation rules.
+
+Start at `top_level_schema.py`. Its part of `trainers/` is `training/training_loop_options.py`, which declares the
+options of every verb that trains.
+"""
 
 from ripieno.orchestrator.spec.federate_section import Federate
 from ripieno.orchestrator.spec.federated_server_section import Serve

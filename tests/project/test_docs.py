@@ -6,6 +6,7 @@ import importlib.util
 import re
 import sys
 from collections.abc import Iterator
+from importlib import import_module
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -23,6 +24,7 @@ from ripieno.orchestrator.spec import json_schema
 from ripieno.orchestrator.spec.federate_section import Aggregation
 from ripieno.orchestrator.spec.search_section import Method
 from ripieno.trainers.merging import RECIPES
+from tests.ci.changes import PACKAGES
 
 ROOT = Path(__file__).parents[2]
 MANUAL = ROOT / "docs" / "pages"
@@ -201,3 +203,15 @@ def _resolved(schema: Any) -> list[dict[str, Any]]:
 def _manual() -> dict[str, Any]:
     found: dict[str, Any] = yaml.safe_load((ROOT / "docs" / "mkdocs.yml").read_text(encoding="utf-8"))
     return found
+
+
+@pytest.mark.parametrize("package", PACKAGES)
+def test_a_package_says_where_to_start_and_is_in_the_architecture(package: str) -> None:
+    folder = ROOT / "orchestrator" / package
+    paths = re.findall(r"`([\w/*]+(?:\.py|/))`", import_module(f"ripieno.orchestrator.{package}").__doc__)
+    assert any((folder / path).is_file() for path in paths)
+    for path in paths:
+        bases = (folder, ROOT / "trainers", ROOT / "cluster")
+        assert (ROOT / path).exists() or any(any(base.rglob(path)) for base in bases), path
+    assert f">{package}<" in (MANUAL / "packages.svg").read_text()
+    assert f"`{package}`" in (MANUAL / "architecture.md").read_text()

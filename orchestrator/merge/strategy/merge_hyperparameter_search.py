@@ -38,7 +38,7 @@ class OptionSearch:
     Invariant: candidate n depends only on the results of candidates 0 … n - CONCURRENT_CANDIDATES, so the search does
         not depend on
     the number or speed of workers.
-    Source: TPE, see `searching.draws.tpe`; halving, see `searching.searchers.successive_halving`.
+    Source: TPE, see `search.methods.samplers`; halving, see `search.methods.searchers.successive_halving`.
     """
 
     def __init__(self, space: Space, trials: int, seed: int, *, successive_halving: bool = True) -> None:

@@ -1,1 +1,1 @@
-"""Code that only the runs of earlier releases reach. `replay` and `running` call it, and it imports neither."""
+"""Code that only the runs of earlier releases reach. `replay` and `lifecycle` call it, and it imports neither."""

@@ -1,1 +1,1 @@
-"""The engine: starts or resumes a run, drives its event loop and writes its outputs."""
+"""The process of one run: it starts or resumes the run, drives its event loop and writes its outputs."""

@@ -1,1 +1,1 @@
-"""Summary statistics of a run: outcome, goodput, throughput, timings and failures."""
+"""The summary of a run: its outcome, its workers' timings and its failures."""

@@ -1,4 +1,4 @@
-"""The `search` strategy whose decisions come from an advisor; see `searching.advisor_interface`."""
+"""The `search` strategy whose decisions come from an advisor; see `methods.advisor_interface`."""
 
 from __future__ import annotations
 

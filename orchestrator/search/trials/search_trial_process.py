@@ -1,4 +1,4 @@
-"""`python -m …objective_process ADDRESS`: the child of a worker in which an objective function runs."""
+"""`python -m …search_trial_process ADDRESS`: the child of a worker in which an objective function runs."""
 
 from ripieno._shared.code_importer import follow_import_path
 from ripieno.cluster.connected_command import connect_to_parent
