@@ -16,7 +16,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from benchmarks.harness import Report, describe_range
-from ripieno._shared.code_importer import SourceFiles
+from ripieno._shared.code_importer import CodeCopy, SourceFiles
 from ripieno.orchestrator.engine.storage.code_copies import list_versions
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.runtime.user_code.kept_code import freeze_code, keep_new_code
@@ -50,7 +50,7 @@ def measure(*, quick: bool) -> Report:
 def _keep_code(folder: Path) -> None:
     with freeze_code(), keep_new_code(files := RunFolder(folder)):
         for _ in ("dry run", "worker"):
-            SourceFiles(list_versions(files.code)[-1])
+            SourceFiles(CodeCopy.read(list_versions(files.code)[-1]))
 
 
 def _copy_tree(folder: Path) -> None:

@@ -15,10 +15,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from ripieno._shared.code_importer import CodeCopy
 from ripieno.orchestrator.controller.resource_request import RunResources
 from ripieno.orchestrator.controller.run_queue import Entry, NameTaken, Queue, is_same_spec
 from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES
-from ripieno.orchestrator.engine.storage.code_copies import CodeCopy, add_version, copy_folders
+from ripieno.orchestrator.engine.storage.code_copies import add_version, copy_folders
 from ripieno.orchestrator.engine.storage.git_status import COMMIT_ENV
 from ripieno.orchestrator.engine.storage.private_working_directory import UNPACKED, PrivateDirectory
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import msgspec
 
-from ripieno._shared.code_importer import SourceFiles
+from ripieno._shared.code_importer import CopiedFolder, SourceFiles
 from ripieno.cluster.zip_archives import read_member
 from ripieno.orchestrator.engine.journal.records import Started
-from ripieno.orchestrator.engine.storage.code_copies import CopiedFolder, find_owner, read_copy
+from ripieno.orchestrator.engine.storage.code_copies import find_owner, read_copy
 from ripieno.orchestrator.engine.storage.git_status import DIRTY, mark_dirty
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
@@ -63,15 +63,14 @@ def name_artifacts(version: int) -> str:
 
 def write_record(version: Path, run: RunFolder, started: Started, target: Path) -> CodeRecord:
     """Write a version's record, source files and packages into a folder. Raises CodeDamaged."""
-    folders = read_copy(version).folders
-    sources = SourceFiles(version)
+    sources = SourceFiles(read_copy(version))
     home = Path(started.folder).resolve()
     script = os.fsdecode(run.script.read_bytes()) if run.script.exists() else ""
     used = list_used_files(sources, started, [script])
-    owners = {file: owner for file in used if (owner := find_owner(folders, file))}
+    owners = {file: owner for file in used if (owner := find_owner(sources.roots, file))}
     layout = _Layout(home, {owner for file, owner in owners.items() if not Path(file).is_relative_to(home)})
     may_upload = get_section(started.spec, "tracking").get("upload_code", True)
-    commit = owner.commit if (owner := find_owner(folders, home)) else ""
+    commit = owner.commit if (owner := find_owner(sources.roots, home)) else ""
     files = {}
     for file, owner in owners.items():
         name = layout.name(file)
@@ -82,7 +81,7 @@ def write_record(version: Path, run: RunFolder, started: Started, target: Path) 
             files[name] = SourceRecord(withheld="Git ignores it, or it holds pickled objects")
         else:
             files[name] = _share_file(sources, file, target / SOURCES / name if may_upload else None)
-    import_folders = [*map(os.path.realpath, started.paths), *sources.roots]
+    import_folders = [*map(os.path.realpath, started.paths), *(root.path for root in sources.roots)]
     paths = [layout.name(folder) for folder in import_folders if any(file.startswith(f"{folder}/") for file in used)]
     record = CodeRecord(
         commit=commit,

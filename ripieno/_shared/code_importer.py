@@ -20,28 +20,74 @@ from importlib.machinery import ExtensionFileLoader, ModuleSpec, PathFinder, Sou
 from importlib.util import decode_source, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 COPY_SUFFIX = ".ripieno-sources"
 MANIFEST = "manifest.json"
 
 
-class SourceFiles:
-    """The files of a copy by their original absolute paths, held in memory. Raises OSError if the copy is damaged."""
+class CopiedFolder(NamedTuple):
+    """One folder of a copy.
 
-    def __init__(self, copy: Path | str) -> None:
+    Attributes:
+        path: Its original absolute path.
+        sha256: The hash and name of its ZIP file.
+        commit: As `get_git_commit` returns it. An untracked source file also makes it dirty.
+        ignored: The files that must not be shared, because Git ignores them or they hold pickles.
+    """
+
+    path: str
+    sha256: str
+    commit: str
+    ignored: tuple[str, ...]
+
+
+class CodeCopy(NamedTuple):
+    """A copy in memory: its folders, and their ZIP files by hash."""
+
+    folders: tuple[CopiedFolder, ...] = ()
+    archives: Mapping[str, bytes] = {}
+
+    @staticmethod
+    def read(copy: Path) -> CodeCopy:
+        """Read a copy from its folder. Raises OSError."""
+        folders = read_manifest(copy)
+        return CodeCopy(folders, {folder.sha256: (copy / f"{folder.sha256}.zip").read_bytes() for folder in folders})
+
+    def encode(self) -> dict[str, bytes]:
+        """Return the files of the copy's folder by name."""
+        files = {f"{folder.sha256}.zip": self.archives[folder.sha256] for folder in self.folders}
+        return files | {MANIFEST: json.dumps({"folders": [folder._asdict() for folder in self.folders]}).encode()}
+
+    def extend(self, other: CodeCopy) -> CodeCopy:
+        """Return this copy with those folders of `other` that it lacks."""
+        folders = {folder.path: folder for folder in (*other.folders, *self.folders)}
+        return CodeCopy(tuple(folders[path] for path in sorted(folders)), {**other.archives, **self.archives})
+
+
+def read_manifest(copy: Path) -> tuple[CopiedFolder, ...]:
+    """Return the folders of a copy. Raises OSError."""
+    try:
+        rows = json.loads((copy / MANIFEST).read_bytes())["folders"]
+        return tuple(CopiedFolder(row["path"], row["sha256"], row["commit"], tuple(row["ignored"])) for row in rows)
+    except (ValueError, LookupError, TypeError) as error:
+        raise OSError(f"{copy / MANIFEST} is damaged ({error})") from None
+
+
+class SourceFiles:
+    """The files of a copy by their original absolute paths. Raises OSError if the copy is damaged."""
+
+    def __init__(self, copy: CodeCopy) -> None:
+        self.roots = copy.folders
         self.members: dict[str, tuple[zipfile.ZipFile, zipfile.ZipInfo]] = {}
         self.folders: set[str] = set()
-        self.roots: list[str] = []
-        self.manifest = Path(copy, MANIFEST).read_bytes()
-        try:
-            for folder in json.loads(self.manifest)["folders"]:
-                self.roots.append(folder["path"])
-                archive = zipfile.ZipFile(io.BytesIO(Path(copy, f"{folder['sha256']}.zip").read_bytes()))
-                for info in archive.infolist():
-                    self._add(f"{folder['path'].rstrip('/')}/{info.filename}", (archive, info))
-        except (ValueError, LookupError, TypeError, zipfile.BadZipFile) as error:
-            raise OSError(f"{copy} is damaged ({error})") from None
+        for root in self.roots:
+            try:
+                archive = zipfile.ZipFile(io.BytesIO(copy.archives[root.sha256]))
+            except (ValueError, zipfile.BadZipFile) as error:
+                raise OSError(f"{root.sha256}.zip, the run's copy of {root.path}, is damaged ({error})") from None
+            for info in archive.infolist():
+                self._add(f"{root.path.rstrip('/')}/{info.filename}", (archive, info))
         self.module_names = {path.rpartition("/")[2].removesuffix(".py") for path in (*self.members, *self.folders)}
 
     def read(self, file: str) -> bytes | None:
@@ -166,8 +212,8 @@ def follow_import_path() -> None:
     if copy is None:
         _finder.files = None
         return
-    if _finder.files is None or _finder.files.manifest != (copy / MANIFEST).read_bytes():
-        _finder.files = SourceFiles(copy)
+    if _finder.files is None or _finder.files.roots != read_manifest(copy):
+        _finder.files = SourceFiles(CodeCopy.read(copy))
     if _finder not in sys.meta_path:
         sys.meta_path.insert(sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else 0, _finder)
 

@@ -11,7 +11,7 @@ import pytest
 
 import ripieno
 from ripieno._shared.code_importer import SourceFiles
-from ripieno.orchestrator.engine.storage.code_copies import list_versions
+from ripieno.orchestrator.engine.storage.code_copies import list_versions, read_copy
 from ripieno.orchestrator.runs.client.controller_client import Client
 from tests.support import edited_project
 from tests.support.edited_project import project  # noqa: F401
@@ -117,7 +117,7 @@ def test_a_run_without_requeue_fails_instead_of_starting_again_and_resumes_by_ha
 
 
 def read_versions(state, run, file):
-    return [SourceFiles(version).read(file).decode() for version in list_versions(state / run / "code")]
+    return [SourceFiles(read_copy(version)).read(file).decode() for version in list_versions(state / run / "code")]
 
 
 @pytest.mark.usefixtures("project")

@@ -157,7 +157,7 @@ def test_libraries_on_the_import_path_are_not_copied(tmp_path, monkeypatch):
     target = write_files(tmp_path / "libraries", {"kept_library.py": "", "kept_library-1.dist-info/RECORD": ""})
     monkeypatch.syspath_prepend(target)
     with freeze_code():
-        assert str(target) not in SourceFiles(get_active_copy()).roots
+        assert str(target) not in [folder.path for folder in read_copy(get_active_copy()).folders]
 
 
 def test_only_source_files_are_copied():
@@ -169,7 +169,7 @@ def test_only_source_files_are_copied():
     Path("broken.py").symlink_to("nowhere")
     os.mkfifo("pipe.py")
     os.truncate("data/rows.csv", 50 << 30)
-    assert set(SourceFiles(store()).members) == {str(Path.cwd() / name) for name in sources}
+    assert set(SourceFiles(read_copy(store())).members) == {str(Path.cwd() / name) for name in sources}
     Path("data/rows.csv").unlink()
 
 
@@ -229,3 +229,26 @@ def test_a_damaged_copy_is_refused_and_not_shared(tmp_path):
         read_copy(damaged)
     copy = copy_folders([str(Path.cwd())])
     assert read_copy(add_version(copy, tmp_path / "second", [damaged.parent])) == copy
+
+
+def test_a_copy_of_release_0_5_0_is_read_and_not_stored_again():
+    write_files(Path.cwd(), FILES)
+    version = store()
+    (archive,) = version.glob("*.zip")
+    manifest = f'{{"folders":[{{"path":"{Path.cwd()}","sha256":"{archive.stem}","commit":"","ignored":[]}}]}}'
+    assert json.loads((version / "manifest.json").read_text()) == json.loads(manifest)
+    (version / "manifest.json").write_text(manifest)
+    assert store() == version
+    edit()
+    with use_copy(version):
+        assert import_values() == {"old"}
+
+
+@pytest.mark.parametrize("manifest", ["", "[]", '{"folders": [{}]}'])
+def test_a_copy_with_a_damaged_manifest_is_refused(manifest):
+    version = store()
+    (version / "manifest.json").write_text(manifest)
+    with pytest.raises(CodeDamaged):
+        read_copy(version)
+    with pytest.raises(CodeDamaged):
+        store()

@@ -8,18 +8,16 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from itertools import chain
 from pathlib import Path
-from typing import NamedTuple
 from zipfile import ZIP_STORED
 
-import msgspec
 import structlog
 
-from ripieno._shared.code_importer import COPY_SUFFIX, MANIFEST, SourceFiles
+from ripieno._shared.code_importer import COPY_SUFFIX, MANIFEST, CodeCopy, CopiedFolder, SourceFiles
 from ripieno.cluster.zip_archives import FileContent, read_content, zip_contents
 from ripieno.orchestrator.engine.storage.git_status import (
     COMMIT_ENV,
@@ -48,38 +46,6 @@ class CodeDamaged(BadInput):
             f"the run's copy of its code cannot be read: {self.args[1]}. Restore {self.args[0]} from a backup, or "
             "delete that folder to use the project's present files."
         )
-
-
-class CopiedFolder(msgspec.Struct, frozen=True):
-    """One folder of a copy.
-
-    Attributes:
-        path: Its original absolute path.
-        sha256: The hash and name of its ZIP file.
-        commit: As `get_git_commit` returns it. An untracked source file also makes it dirty.
-        ignored: The files that must not be shared, because Git ignores them or they hold pickles.
-    """
-
-    path: str
-    sha256: str
-    commit: str = ""
-    ignored: tuple[str, ...] = ()
-
-
-class _Manifest(msgspec.Struct, frozen=True):
-    folders: tuple[CopiedFolder, ...]
-
-
-class CodeCopy(NamedTuple):
-    """A copy in memory: its folders, and their ZIP files by hash."""
-
-    folders: tuple[CopiedFolder, ...] = ()
-    archives: Mapping[str, bytes] = {}
-
-    def extend(self, other: CodeCopy) -> CodeCopy:
-        """Return this copy with those folders of `other` that it lacks."""
-        folders = {folder.path: folder for folder in (*other.folders, *self.folders)}
-        return CodeCopy(tuple(folders[path] for path in sorted(folders)), {**other.archives, **self.archives})
 
 
 def copy_folders(folders: Iterable[str], others: Iterable[str] = ()) -> CodeCopy:
@@ -128,25 +94,16 @@ def _describe_origin(folder: Path, names: Sequence[str]) -> tuple[str, tuple[str
     return mark_dirty(commit) if untracked - ignored else commit, tuple(sorted(ignored))
 
 
-def read_manifest(copy: Path) -> tuple[CopiedFolder, ...]:
-    """Return the folders of a stored copy. Raises CodeDamaged."""
-    try:
-        return msgspec.json.decode((copy / MANIFEST).read_bytes(), type=_Manifest).folders
-    except (OSError, msgspec.DecodeError) as error:
-        raise CodeDamaged(copy.parent, error) from None
-
-
 def read_copy(copy: Path, *, verify: bool = True) -> CodeCopy:
     """Read a stored copy, and `verify` its checksums. Raises CodeDamaged."""
-    folders = read_manifest(copy)
     try:
-        archives = {folder.sha256: (copy / f"{folder.sha256}.zip").read_bytes() for folder in folders}
+        stored = CodeCopy.read(copy)
     except OSError as error:
         raise CodeDamaged(copy.parent, error) from None
-    for digest, archive in archives.items():
+    for digest, archive in stored.archives.items():
         if verify and sha256(archive).hexdigest() != digest:
             raise CodeDamaged(copy.parent, f"{digest}.zip fails its checksum")
-    return CodeCopy(folders, archives)
+    return stored
 
 
 def find_owner(folders: Iterable[CopiedFolder], path: Path | str) -> CopiedFolder | None:
@@ -169,9 +126,8 @@ def write_scratch_copy(copy: CodeCopy, parent: Path) -> Path:
     """Write a copy that need not survive a power loss, and return its folder."""
     target = parent / SCRATCH_COPY
     target.mkdir()
-    for folder in copy.folders:
-        (target / f"{folder.sha256}.zip").write_bytes(copy.archives[folder.sha256])
-    (target / MANIFEST).write_bytes(msgspec.json.encode(_Manifest(copy.folders)))
+    for name, content in copy.encode().items():
+        (target / name).write_bytes(content)
     return target
 
 
@@ -183,19 +139,19 @@ def add_version(copy: CodeCopy, code: Path, neighbours: Iterable[Path] = ()) -> 
         neighbours: Other folders of versions, which may have the same ZIP files.
     """
     latest = find_latest_version(code)
-    if latest is not None and read_manifest(latest) == copy.folders:
+    if latest is not None and read_copy(latest, verify=False).folders == copy.folders:
         return latest
     incoming = code / "incoming"
     shutil.rmtree(incoming, ignore_errors=True)
     incoming.mkdir(parents=True)
-    missing = {f"{folder.sha256}.zip": copy.archives[folder.sha256] for folder in copy.folders}
+    missing = copy.encode()
+    write_durably(incoming / MANIFEST, [missing.pop(MANIFEST)])
     for neighbour in chain([code], neighbours):
         _link_equal_files(neighbour, incoming, missing)
         if not missing:
             break
     for name, archive in missing.items():
         write_durably(incoming / name, [archive])
-    write_durably(incoming / MANIFEST, [msgspec.json.encode(_Manifest(copy.folders))])
     version = incoming.rename(code / f"{int(latest.stem) + 1 if latest else 1}{COPY_SUFFIX}")
     sync_folder(code)
     return version
@@ -211,7 +167,7 @@ def _link_equal_files(code: Path, target: Path, missing: dict[str, bytes]) -> No
                     del missing[file.name]
 
 
-def list_changed_files(before: SourceFiles, after: SourceFiles) -> list[str]:
+def list_changed_files(before: CodeCopy, after: CodeCopy) -> list[str]:
     """Return the files of `before` that `after` lacks or has with other content."""
-    checksums = {file: info.CRC for file, (_, info) in after.members.items()}
-    return sorted(file for file, (_, info) in before.members.items() if checksums.get(file) != info.CRC)
+    checksums = {file: info.CRC for file, (_, info) in SourceFiles(after).members.items()}
+    return sorted(file for file, (_, info) in SourceFiles(before).members.items() if checksums.get(file) != info.CRC)

@@ -6,16 +6,13 @@ import time
 
 import structlog
 
-from ripieno._shared.code_importer import SourceFiles
-from ripieno.cluster.scratch_folders import make_scratch_folder
+from ripieno._shared.code_importer import CodeCopy, read_manifest
 from ripieno.orchestrator.engine.core.event_and_action_types import FIND_PORT, Actions, EventBatch
 from ripieno.orchestrator.engine.storage.code_copies import (
     CodeDamaged,
     copy_folders,
     find_latest_version,
     list_changed_files,
-    read_manifest,
-    write_scratch_copy,
 )
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.runtime.user_code.kept_code import report_changes, store_version
@@ -55,7 +52,5 @@ class CommandCodeWatch:
         copy = copy_folders(folder.path for folder in folders)
         if copy.archives.keys() == {folder.sha256 for folder in folders}:
             return
-        with make_scratch_folder() as scratch:
-            present = SourceFiles(write_scratch_copy(copy, scratch))
-        if list_changed_files(SourceFiles(previous), present):
+        if list_changed_files(CodeCopy.read(previous), copy):
             report_changes(previous, store_version(copy, self._files), self._folder)

@@ -96,8 +96,7 @@ def _list_changes(run: RecordedRun) -> list[str]:
     present = get_active_files()
     assert version is not None
     assert present is not None
-    read_copy(version)  # reports damage
-    trained = SourceFiles(version)
+    trained = SourceFiles(read_copy(version))
     folders = _list_import_folders()
     changed = []
     for file in list_used_files(trained, run.started._replace(spec={"task": run.spec.task})):

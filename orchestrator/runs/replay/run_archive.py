@@ -11,7 +11,7 @@ from shutil import copystat
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from ripieno._shared.code_importer import SourceFiles
+from ripieno._shared.code_importer import CodeCopy, SourceFiles
 from ripieno.orchestrator.engine.core.event_and_action_types import Event, EventBatch, Failure, Result
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.journal.records import Ended, Record, Started
@@ -129,7 +129,7 @@ def _copy_code(run: RecordedRun, target: Path) -> None:
     """Copy the task's source files from the run's own copy, or else from the project if they still exist."""
     target.mkdir(exist_ok=True)
     version = find_latest_version(run.files.code)
-    kept = None if version is None else SourceFiles(version)
+    kept = None if version is None else SourceFiles(CodeCopy.read(version))
     for name, _ in run.started.sources:
         for file in (Path(path) / name for path in run.started.paths):
             source = None if kept is None else kept.read(str(file))

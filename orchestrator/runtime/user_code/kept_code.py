@@ -10,21 +10,18 @@ from contextvars import ContextVar
 from pathlib import Path
 
 import structlog
-from msgspec.structs import replace
 
-from ripieno._shared.code_importer import SourceFiles, follow_import_path, get_active_copy, get_active_files
+from ripieno._shared.code_importer import CodeCopy, follow_import_path, get_active_copy, get_active_files, read_manifest
 from ripieno.cluster.scratch_folders import make_scratch_folder
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.storage.code_copies import (
     SCRATCH_COPY,
-    CodeCopy,
     add_version,
     copy_folders,
     find_latest_version,
     find_owner,
     list_changed_files,
     read_copy,
-    read_manifest,
     write_scratch_copy,
 )
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
@@ -114,7 +111,7 @@ def use_run_code(files: RunFolder, started: Started) -> Iterator[None]:
     with ExitStack() as stack:
         if _has_moved(started):
             paths = [_move_here(path, started) for path in paths]
-            folders = tuple(replace(folder, path=_move_here(folder.path, started)) for folder in copy.folders)
+            folders = tuple(folder._replace(path=_move_here(folder.path, started)) for folder in copy.folders)
             stack.enter_context(_use_scratch_copy(copy._replace(folders=folders), paths))
         else:
             stack.enter_context(use_copy(version, paths))
@@ -150,7 +147,7 @@ def store_version(copy: CodeCopy, files: RunFolder) -> Path:
 
 def report_changes(previous: Path, version: Path, folder: str, task_files: Sequence[str] = ()) -> None:
     """Say which files differ in a run's new version. For the `task_files`, the restore of the run says so."""
-    changed = list_changed_files(SourceFiles(previous), SourceFiles(version))
+    changed = list_changed_files(CodeCopy.read(previous), CodeCopy.read(version))
     reported = tuple(f"/{name}" for name in task_files)
     if others := [file for file in changed if not file.endswith(reported)]:
         _log.warning("code_changed", files=name_files(others, folder), version=int(version.stem))

@@ -47,7 +47,7 @@ class _Search:
     def __init__(self, files: SourceFiles, started: Started) -> None:
         self._files = files
         self._folders = [os.path.realpath(folder) for folder in (*started.paths, started.folder)]
-        self._folders += files.roots  # with the editable packages
+        self._folders += [root.path for root in files.roots]  # with the editable packages
         self._found: set[str] = set()
         self._waiting: list[str] = []
 
