@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import os
-import shutil
 import stat
 import zipfile
 from collections.abc import Iterable
@@ -48,20 +47,15 @@ def zip_contents(contents: Iterable[tuple[str, FileContent]], compression: int =
     return out.getvalue()
 
 
-def extract_files(archive: zipfile.ZipFile, folder: Path) -> None:
-    """Extract all files. Never writes outside the folder."""
+def open_archive(source: bytes | Path) -> zipfile.ZipFile:
+    """Open a ZIP file for reading. Raises BadZipFile."""
+    return zipfile.ZipFile(io.BytesIO(source) if isinstance(source, bytes) else source)
+
+
+def extract_files(archive: zipfile.ZipFile, folder: Path, members: Iterable[zipfile.ZipInfo] | None = None) -> None:
+    """Extract the `members`, or else all files. Never writes outside the folder."""
     folder.mkdir(exist_ok=True)
-    for info in archive.infolist():
-        _restore_mode(info, Path(archive.extract(info, folder)))
-
-
-def extract_file(archive: zipfile.ZipFile, info: zipfile.ZipInfo, file: Path) -> None:
-    """Extract one member to the given path."""
-    with archive.open(info) as source, file.open("wb") as target:
-        shutil.copyfileobj(source, target)
-    _restore_mode(info, file)
-
-
-def _restore_mode(info: zipfile.ZipInfo, file: Path) -> None:
-    if info.external_attr == EXECUTABLE:
-        file.chmod(file.stat().st_mode | stat.S_IXUSR)
+    for info in archive.infolist() if members is None else members:
+        file = Path(archive.extract(info, folder))
+        if info.external_attr == EXECUTABLE:
+            file.chmod(file.stat().st_mode | stat.S_IXUSR)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import io
 import os
-import zipfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import chdir, contextmanager, nullcontext
 from pathlib import Path
@@ -14,7 +12,7 @@ import ray
 
 from ripieno._shared.code_importer import COPY_SUFFIX, is_copy
 from ripieno.cluster.scratch_folders import make_scratch_folder
-from ripieno.cluster.zip_archives import extract_files
+from ripieno.cluster.zip_archives import extract_files, open_archive
 
 
 class CodeUnavailable(Exception):
@@ -59,8 +57,7 @@ def unpack_code(path: Sequence[str], code: Mapping[str, Any]) -> Iterator[Sequen
             files = ray.get(code[folder])
             if isinstance(files, str):
                 raise CodeUnavailable(folder, files)
-            with zipfile.ZipFile(io.BytesIO(files)) as package:
-                extract_files(package, Path(copy))
+            extract_files(open_archive(files), Path(copy))
         project = [copy for copy in copies.values() if not is_copy(copy)]
         with chdir(project[0]) if project else nullcontext():
             yield [_relocate(folder, copies) for folder in path]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import re
 import shutil
 import time
@@ -12,7 +11,7 @@ from hashlib import sha256
 from pathlib import Path
 from threading import RLock
 
-from ripieno.cluster.zip_archives import extract_files
+from ripieno.cluster.zip_archives import extract_files, open_archive
 from ripieno.orchestrator.engine.storage.private_working_directory import ARCHIVE, UNPACKED
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files
 from ripieno.orchestrator.engine.storage.user_code_archive import MAX_PACKAGE_BYTES
@@ -110,13 +109,11 @@ class Packages:
             data = part.read_bytes()
             if sha256(data).hexdigest() != name:
                 raise PackageInvalid
-            temporary.mkdir(exist_ok=True)  # a controller may have died while unpacking
-            with zipfile.ZipFile(io.BytesIO(data)) as package:
-                if sum(file.file_size for file in package.infolist()) > MAX_PACKAGE_BYTES:
-                    raise PackageInvalid
-                if not all(map(_is_plain_path, package.namelist())):
-                    raise PackageInvalid
-                extract_files(package, temporary)
+            package = open_archive(data)
+            size_bytes = sum(file.file_size for file in package.infolist())
+            if size_bytes > MAX_PACKAGE_BYTES or not all(map(_is_plain_path, package.namelist())):
+                raise PackageInvalid
+            extract_files(package, temporary)
             shutil.rmtree(part.with_suffix(UNPACKED), ignore_errors=True)
             temporary.rename(part.with_suffix(UNPACKED))
             part.rename(part.with_suffix(ARCHIVE))

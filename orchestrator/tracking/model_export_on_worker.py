@@ -16,7 +16,7 @@ from mlflow.protos import service_pb2
 
 from ripieno.cluster.node_memory.kill_reasons import OUT_OF_MEMORY
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.cluster.zip_archives import extract_files, zip_files
+from ripieno.cluster.zip_archives import extract_files, open_archive, zip_files
 from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Ref
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
@@ -62,7 +62,7 @@ def export_on_worker(write: WriteFlavor, files: ModelFiles, folder: Path, logged
             worker.call(_export, name_function(write), files, message, inputs=(WEIGHTS, EXAMPLE), work_id=WORK_ID)
             with TemporaryDirectory() as scratch:
                 Path(scratch, EXPORTED).write_bytes(worker.folder.read(EXPORTED))
-                with zipfile.ZipFile(Path(scratch, EXPORTED)) as archive:
+                with open_archive(Path(scratch, EXPORTED)) as archive:
                     extract_files(archive, folder)
     except NoPlace:
         return False

@@ -12,7 +12,7 @@ import pytest
 from ripieno.cluster.zip_archives import zip_files
 from ripieno.orchestrator.controller.uploaded_code_store import PackageInvalid, Packages
 from ripieno.orchestrator.engine.storage.private_working_directory import PrivateDirectory
-from ripieno.orchestrator.runtime.workers.worker_launch import pack_code
+from ripieno.orchestrator.engine.storage.user_code_archive import pack_code
 from tests.support.user_projects import write_files
 
 FILES = {"fit.py": "print(1)", "data/a.csv": "a\n1\n", "data/größe.txt": "", ".config": "x", "run.sh": "true"}
@@ -127,6 +127,14 @@ def test_links_out_of_the_directory_are_not_outputs_and_are_not_followed(tmp_pat
     private.remove()
     assert not private.root.exists()
     assert [file.stat().st_nlink for file in outside.iterdir()] == [1, 1]
+
+
+def test_a_folder_that_replaces_a_link_gets_all_its_uploaded_files(tmp_path):
+    private = PrivateDirectory(tmp_path / "run")
+    private.prepare(upload(tmp_path, FILES))
+    (private.path / "data").symlink_to((private.path / "data").rename(tmp_path / "outside"))
+    private.prepare(upload(tmp_path, {**FILES, "data/größe.txt": "new"}))
+    assert read_tree(private.path) == read_tree(tmp_path / "project")
 
 
 def test_a_node_without_the_directory_gets_the_files_as_they_were_uploaded(tmp_path):

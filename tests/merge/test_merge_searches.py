@@ -21,9 +21,9 @@ from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
 import ripieno
 from ripieno import tune
 from ripieno.errors import BadInput, SpecInvalid
+from ripieno.orchestrator.engine.storage.user_code_archive import pack_code
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.run_deletion import delete_local_runs
-from ripieno.orchestrator.runtime.workers.worker_launch import pack_code
 from tests.support.tracked_runs import sqlite_uri
 
 pytestmark = pytest.mark.integration

@@ -12,15 +12,15 @@ import os
 import shutil
 import stat
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from zipfile import BadZipFile, ZipFile, ZipInfo
+from zipfile import BadZipFile, ZipInfo
 
 import msgspec
 
-from ripieno.cluster.zip_archives import extract_file
+from ripieno.cluster.zip_archives import extract_files, open_archive
 from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
 
 ARCHIVE, UNPACKED = ".zip", ".files"
@@ -69,10 +69,12 @@ class PrivateDirectory:
         """
         state = self._read_state()
         if state.is_linked:
-            self._unlink_from_upload()
-            self._write_state(self.upload, is_linked=False)
+            earlier = self.upload
+            members = _read_index(earlier).items()
+            self._extract(earlier, [info for name, info in members if _is_same_file(self.path / name, earlier / name)])
+            self._write_state(earlier, is_linked=False)
         if upload is not None and (not state.upload or upload != self.upload):
-            self._install(upload, self._read_index() if state.upload else {})
+            self._install(upload, _read_index(self.upload) if state.upload else {})
             self._write_state(upload, is_linked=False)
 
     def release(self) -> None:
@@ -80,18 +82,18 @@ class PrivateDirectory:
         state = self._read_state()
         if state.is_linked or not state.upload:
             return
-        upload = self.upload
+        upload, link = self.upload, self.root / "incoming"
         self._write_state(upload, is_linked=True)
         self._remove_bytecode()
-        for name, info in self._read_index().items():
+        for name, info in _read_index(upload).items():
             if self._is_unchanged(info) and _have_same_content_and_mode(self.path / name, upload / name):
-                self._temporary.unlink(missing_ok=True)
-                os.link(upload / name, self._temporary)
-                self._temporary.replace(self.path / name)
+                link.unlink(missing_ok=True)
+                os.link(upload / name, link)
+                link.replace(self.path / name)
 
     def list_outputs(self) -> list[Path]:
         """Return the files that the run has created or changed, without links that lead out of the directory."""
-        index = self._read_index()
+        index = _read_index(self.upload)
         return sorted(
             file
             for file in self._walk_files()
@@ -112,10 +114,6 @@ class PrivateDirectory:
     def _state_file(self) -> Path:
         return self.root / "ripieno-upload.json"
 
-    @property
-    def _temporary(self) -> Path:
-        return self.root / "incoming"
-
     def _read_state(self) -> _State:
         try:
             return msgspec.json.decode(self._state_file.read_bytes(), type=_State)
@@ -127,41 +125,30 @@ class PrivateDirectory:
     def _write_state(self, upload: Path, *, is_linked: bool) -> None:
         write_durably(self._state_file, [msgspec.json.encode(_State(os.path.relpath(upload, self.root), is_linked))])
 
-    def _read_index(self) -> Mapping[str, ZipInfo]:
-        with _open_archive(self.upload) as archive:
-            return {info.filename: info for info in _list_members(archive)}
-
     def _install(self, upload: Path, before: Mapping[str, ZipInfo]) -> None:
         self.path.mkdir(parents=True, exist_ok=True)
         self._remove_bytecode()  # Python would not notice a change that keeps a module's size and time
-        with _open_archive(upload) as archive:
-            members = {info.filename: info for info in _list_members(archive)}
-            for name in before.keys() - members.keys():
-                if self._is_unchanged(before[name]):
-                    (self.path / name).unlink()
-            for name, info in members.items():
-                was_deleted = not os.path.lexists(self.path / name)
-                if was_deleted or name not in before or _identify(before[name]) != _identify(info):
-                    self._extract(archive, info)
+        members = _read_index(upload)
+        for name in before.keys() - members.keys():
+            if self._is_unchanged(before[name]):
+                (self.path / name).unlink()
+        equal = {name for name in before.keys() & members.keys() if _identify(before[name]) == _identify(members[name])}
+        self._extract(upload, [info for name, info in members.items() if name not in equal])
+        self._extract(upload, [members[name] for name in equal if not os.path.lexists(self.path / name)])
 
-    def _unlink_from_upload(self) -> None:
-        upload = self.upload
-        with _open_archive(upload) as archive:
-            for info in _list_members(archive):
-                with suppress(FileNotFoundError, NotADirectoryError):
-                    if (self.path / info.filename).samefile(upload / info.filename):
-                        self._extract(archive, info)
-
-    def _extract(self, archive: ZipFile, info: ZipInfo) -> None:
-        """Replace a file atomically, and never through a link."""
-        target = self.path / info.filename
-        self._temporary.unlink(missing_ok=True)
-        extract_file(archive, info, self._temporary)
-        for folder in reversed(Path(info.filename).parents[:-1]):
-            if (self.path / folder).is_symlink():  # the script has put it in place of an uploaded folder
-                (self.path / folder).unlink()
-        target.parent.mkdir(parents=True, exist_ok=True)
-        self._temporary.replace(target)
+    def _extract(self, upload: Path, members: Sequence[ZipInfo]) -> None:
+        """Replace each file atomically, and never through a link."""
+        extracted = self.root / "extracted"
+        shutil.rmtree(extracted, ignore_errors=True)
+        with open_archive(upload.with_suffix(ARCHIVE)) as archive:
+            extract_files(archive, extracted, members)
+        for name in (Path(info.filename) for info in members):
+            for folder in reversed(name.parents[:-1]):
+                if (self.path / folder).is_symlink():  # the script has put it in place of an uploaded folder
+                    (self.path / folder).unlink()
+            (self.path / name).parent.mkdir(parents=True, exist_ok=True)
+            (extracted / name).replace(self.path / name)
+        shutil.rmtree(extracted)
 
     def _is_unchanged(self, info: ZipInfo) -> bool:
         file = self.path / info.filename
@@ -182,15 +169,16 @@ class PrivateDirectory:
                 shutil.rmtree(Path(folder, BYTECODE), ignore_errors=True)
 
 
-def _open_archive(upload: Path) -> ZipFile:
+def _read_index(upload: Path) -> Mapping[str, ZipInfo]:
     try:
-        return ZipFile(upload.with_suffix(ARCHIVE))
+        with open_archive(upload.with_suffix(ARCHIVE)) as archive:
+            return {info.filename: info for info in archive.infolist() if not info.is_dir()}
     except BadZipFile:
         raise OSError(f"the uploaded code in {upload.with_suffix(ARCHIVE)} is damaged; delete that file") from None
 
 
-def _list_members(archive: ZipFile) -> Iterator[ZipInfo]:
-    return (info for info in archive.infolist() if not info.is_dir())
+def _is_same_file(file: Path, other: Path) -> bool:
+    return file.exists() and other.exists() and file.samefile(other)
 
 
 def _identify(info: ZipInfo) -> tuple[int, int, int]:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-import io
 import json
-import zipfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
+from zipfile import ZIP_DEFLATED, ZIP_STORED
 
-from ripieno.cluster.zip_archives import FileContent, read_content, zip_contents
+from ripieno._shared.code_importer import get_active_copy, get_active_files
+from ripieno.cluster.zip_archives import FileContent, open_archive, read_content, read_member, zip_contents, zip_files
 from ripieno.orchestrator.engine.storage.git_status import list_git_files
+from ripieno.orchestrator.engine.storage.private_working_directory import ARCHIVE, PrivateDirectory
+from ripieno.orchestrator.engine.storage.run_folder import SCRIPT_TASKS
 from ripieno.orchestrator.errors import BadInput
 
 MAX_PACKAGE_BYTES = 100 << 20
@@ -37,9 +39,33 @@ class FolderTooLarge(BadInput):
         )
 
 
+def pack_code(working_folder: str, paths: Sequence[str]) -> Mapping[str, bytes | str]:
+    """Pack the run's top-level code folders for nodes that cannot access them. A failure is stored as its message."""
+    folders = sorted({folder for folder in (working_folder, *paths) if Path(folder).is_dir()})
+    tasks = [folder for folder in folders if Path(folder).parent.name == SCRIPT_TASKS]  # packages omit state folders
+    separate = [
+        folder
+        for folder in folders
+        if folder not in tasks and not any(Path(folder).is_relative_to(other) for other in folders if other != folder)
+    ]
+    found: dict[str, bytes | str] = {}
+    for folder in (*separate, *tasks):
+        try:
+            private = None if folder in tasks else PrivateDirectory.find(folder)
+            if private:  # the upload itself, whatever the run has written since
+                found[folder] = private.upload.with_suffix(ARCHIVE).read_bytes()
+            else:  # uncompressed, since every cluster run does this
+                found[folder] = pack_folder(Path(folder), ZIP_STORED, replaced=_read_kept_sources(folder))
+        except (FolderTooLarge, OSError) as error:
+            found[folder] = str(error)
+    if copy := get_active_copy():
+        found[str(copy)] = zip_files(copy, sorted(file.name for file in copy.iterdir()), ZIP_STORED)
+    return found
+
+
 def pack_folder(
     folder: Path,
-    compression: int = zipfile.ZIP_DEFLATED,
+    compression: int = ZIP_DEFLATED,
     *,
     required: Iterable[str] = (),
     warn: Callable[[str], None] = lambda message: None,
@@ -73,8 +99,17 @@ def list_package_files(folder: Path, warn: Callable[[str], None] = lambda messag
 def has_untracked_files(folder: Path, package: bytes) -> bool:
     """Return whether a folder's package has a file that Git does not track, directly or through a symbolic link."""
     tracked = list_git_files(folder, "--cached", "--recurse-submodules")
-    with zipfile.ZipFile(io.BytesIO(package)) as archive:
-        return any(tracked.isdisjoint([name, *map(str, Path(name).parents)]) for name in archive.namelist())
+    return any(tracked.isdisjoint([name, *map(str, Path(name).parents)]) for name in open_archive(package).namelist())
+
+
+def _read_kept_sources(folder: str) -> Mapping[str, FileContent]:
+    """Return a folder's source files as the run has copied them."""
+    kept = get_active_files()
+    prefix = f"{Path(folder).resolve()}/"
+    members = {} if kept is None else kept.members
+    return {
+        file.removeprefix(prefix): read_member(*member) for file, member in members.items() if file.startswith(prefix)
+    }
 
 
 def _list_files(folder: Path, above: Sequence[Path], omit: Callable[[Path, str], None]) -> Iterator[Path]:

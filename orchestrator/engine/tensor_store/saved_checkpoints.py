@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import io
 from pathlib import Path
 from shutil import rmtree
 from tempfile import TemporaryDirectory
-from zipfile import ZipFile
 
 from safetensors.numpy import load
 
-from ripieno.cluster.zip_archives import extract_files
+from ripieno.cluster.zip_archives import extract_files, open_archive
 from ripieno.orchestrator.engine.core.event_and_action_types import Ref
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import is_checkpoint_path
 from ripieno.orchestrator.engine.storage.checkpoint_folders import CheckpointFolders, copy_files, require_complete
@@ -79,4 +77,4 @@ def _extract_value(folder: Path, ref: Ref, target: Path) -> None:
         if ref not in values:
             values.register_checksums({ref: file.name.removeprefix(f"{ref}.").partition(".")[0]})
     (array,) = load(bytes(values.read(ref))).values()
-    extract_files(ZipFile(io.BytesIO(array.data)), target)
+    extract_files(open_archive(array.tobytes()), target)

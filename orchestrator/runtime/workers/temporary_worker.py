@@ -35,6 +35,7 @@ from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections import WorkerSession
 from ripieno.orchestrator.engine.core.event_and_action_types import DEVICE, WORKER, Cause, Failure, Json, Ref, Work
 from ripieno.orchestrator.engine.storage.run_folder import get_shared_memory_path
+from ripieno.orchestrator.engine.storage.user_code_archive import pack_code
 from ripieno.orchestrator.engine.worker_pools.connection_event_queue import PeerJoined, PeerLeft, PeerResult
 from ripieno.orchestrator.engine.worker_pools.executor_interface import ONLY_OUTPUTS, Execute, WorkFailed
 from ripieno.orchestrator.engine.worker_pools.gpu_probing import Released
@@ -53,7 +54,7 @@ from ripieno.orchestrator.runtime.workers.rpc_serialization import (
     import_function,
     name_function,
 )
-from ripieno.orchestrator.runtime.workers.worker_launch import find_own_host, pack_code
+from ripieno.orchestrator.runtime.workers.worker_launch import find_own_host
 from ripieno.orchestrator.runtime.workers.worker_main_loop import WorkerSettings, describe_device, work_for_engine
 from ripieno.orchestrator.runtime.workers.worker_process_setup import GPU, TaskSettings
 from ripieno.orchestrator.spec import Spec

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from ipaddress import ip_address
 from math import inf
-from pathlib import Path
 from typing import Protocol, TypeAlias
-from zipfile import ZIP_STORED
 
 import structlog
 
-from ripieno._shared.code_importer import get_active_copy, get_active_files
 from ripieno.cluster.launchers import (
     RESTARTS,
     ClusterError,
@@ -28,13 +25,10 @@ from ripieno.cluster.launchers.granted_ray_launcher import GrantedRayLauncher
 from ripieno.cluster.launchers.node_grant import get_grant_channel
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections import SessionCredentials
-from ripieno.cluster.zip_archives import FileContent, read_member, zip_files
 from ripieno.orchestrator.engine.core.engine_interfaces import Pool
 from ripieno.orchestrator.engine.core.event_and_action_types import AGGREGATOR, WORKER
 from ripieno.orchestrator.engine.journal.records import Started
-from ripieno.orchestrator.engine.storage.private_working_directory import ARCHIVE, PrivateDirectory
-from ripieno.orchestrator.engine.storage.run_folder import SCRIPT_TASKS
-from ripieno.orchestrator.engine.storage.user_code_archive import FolderTooLarge, pack_folder
+from ripieno.orchestrator.engine.storage.user_code_archive import pack_code
 from ripieno.orchestrator.engine.worker_pools.federated_result_checks import Inspect
 from ripieno.orchestrator.engine.worker_pools.latency_models import Pareto
 from ripieno.orchestrator.engine.worker_pools.remote_pool import RemotePool
@@ -165,40 +159,6 @@ def _make_site_validator(spec: Spec, values: SharedFolder) -> Inspect:
     from ripieno.orchestrator.runtime.workers.federated_result_validation import make_result_validator  # imports torch
 
     return make_result_validator(values)
-
-
-def pack_code(working_folder: str, paths: Sequence[str]) -> Mapping[str, bytes | str]:
-    """Pack the run's top-level code folders for nodes that cannot access them. A failure is stored as its message."""
-    folders = sorted({folder for folder in (working_folder, *paths) if Path(folder).is_dir()})
-    tasks = [folder for folder in folders if Path(folder).parent.name == SCRIPT_TASKS]  # packages omit state folders
-    separate = [
-        folder
-        for folder in folders
-        if folder not in tasks and not any(Path(folder).is_relative_to(other) for other in folders if other != folder)
-    ]
-    found: dict[str, bytes | str] = {}
-    for folder in (*separate, *tasks):
-        try:
-            private = None if folder in tasks else PrivateDirectory.find(folder)
-            if private:  # the upload itself, whatever the run has written since
-                found[folder] = private.upload.with_suffix(ARCHIVE).read_bytes()
-            else:  # uncompressed, since every cluster run does this
-                found[folder] = pack_folder(Path(folder), ZIP_STORED, replaced=_read_kept_sources(folder))
-        except (FolderTooLarge, OSError) as error:
-            found[folder] = str(error)
-    if copy := get_active_copy():
-        found[str(copy)] = zip_files(copy, sorted(file.name for file in copy.iterdir()), ZIP_STORED)
-    return found
-
-
-def _read_kept_sources(folder: str) -> Mapping[str, FileContent]:
-    """Return a folder's source files as the run has copied them."""
-    kept = get_active_files()
-    prefix = f"{Path(folder).resolve()}/"
-    members = {} if kept is None else kept.members
-    return {
-        file.removeprefix(prefix): read_member(*member) for file, member in members.items() if file.startswith(prefix)
-    }
 
 
 def find_own_host(address: str | None) -> str:
