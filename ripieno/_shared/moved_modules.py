@@ -833,5 +833,6 @@ MOVED = {
     "ripieno.run_logging.script_startup.sitecustomize": "ripieno._shared.run_logging.script_startup.sitecustomize",
     "ripieno.searching": "ripieno._api.searching",
     "ripieno.steering": "ripieno._api.steering",
+    "ripieno.trainers.merging.io.atomic_folder_write": "ripieno._shared.atomic_folder_write",
     "ripieno.uri_detection": "ripieno._shared.uri_detection",
 }

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 import torch
 
+from ripieno._shared.atomic_folder_write import UNFINISHED
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.lifecycle.run_plan_preview import plan_run
@@ -26,7 +27,7 @@ from ripieno.orchestrator.runtime.workers.worker_launch import OpenPool
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.trainers import encode
 from ripieno.trainers.merging import Plan, get_method, merge_to_folder, open_source
-from ripieno.trainers.merging.io.shard_writer import MANIFEST, SHARD_LOG, UNFINISHED
+from ripieno.trainers.merging.io.shard_writer import MANIFEST, SHARD_LOG
 from ripieno.trainers.tensors.safetensors_encoding import make_safetensors_header
 
 pytestmark = pytest.mark.integration

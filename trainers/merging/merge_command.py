@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
+from ripieno._shared.atomic_folder_write import UNFINISHED
 from ripieno.trainers.errors import TrainersError
 from ripieno.trainers.merging import (
     MergeError,
@@ -31,7 +32,7 @@ from ripieno.trainers.merging.errors import ConfigurationInvalid, SourceInvalid,
 from ripieno.trainers.merging.io.checkpoint_patterns import expand_pattern
 from ripieno.trainers.merging.io.huggingface_hub_download import resolve_model_path
 from ripieno.trainers.merging.io.robust_weight_signature_writer import SIGNATURE, write_signature
-from ripieno.trainers.merging.io.shard_writer import MANIFEST, UNFINISHED
+from ripieno.trainers.merging.io.shard_writer import MANIFEST
 from ripieno.trainers.merging.io.weight_delta_writer import RESIDUAL, write_residual
 from ripieno.trainers.merging.method_interface import Options, Recipe
 from ripieno.trainers.merging.model_compatibility_checks import find_base_duplicates

@@ -7,7 +7,6 @@ so unchanged code is stored once, and is freed with the last run that has it.
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from hashlib import sha256
@@ -17,6 +16,7 @@ from zipfile import ZIP_STORED
 
 import structlog
 
+from ripieno._shared.atomic_folder_write import write_folder_atomically
 from ripieno._shared.code_importer import COPY_SUFFIX, MANIFEST, CodeCopy, CopiedFolder, SourceFiles
 from ripieno.cluster.zip_archives import FileContent, read_content, zip_contents
 from ripieno.orchestrator.engine.storage.git_status import (
@@ -141,18 +141,16 @@ def add_version(copy: CodeCopy, code: Path, neighbours: Iterable[Path] = ()) -> 
     latest = find_latest_version(code)
     if latest is not None and read_copy(latest, verify=False).folders == copy.folders:
         return latest
-    incoming = code / "incoming"
-    shutil.rmtree(incoming, ignore_errors=True)
-    incoming.mkdir(parents=True)
+    version = code / f"{int(latest.stem) + 1 if latest else 1}{COPY_SUFFIX}"
     missing = copy.encode()
-    write_durably(incoming / MANIFEST, [missing.pop(MANIFEST)])
-    for neighbour in chain([code], neighbours):
-        _link_equal_files(neighbour, incoming, missing)
-        if not missing:
-            break
-    for name, archive in missing.items():
-        write_durably(incoming / name, [archive])
-    version = incoming.rename(code / f"{int(latest.stem) + 1 if latest else 1}{COPY_SUFFIX}")
+    with write_folder_atomically(version) as staging:
+        write_durably(staging / MANIFEST, [missing.pop(MANIFEST)])
+        for neighbour in chain([code], neighbours):
+            _link_equal_files(neighbour, staging, missing)
+            if not missing:
+                break
+        for name, archive in missing.items():
+            write_durably(staging / name, [archive])
     sync_folder(code)
     return version
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from shutil import copyfile, move, rmtree
+from shutil import copyfile, move
 from zipfile import BadZipFile
 
 from torch import Tensor, nn
 
+from ripieno._shared.atomic_folder_write import write_folder_atomically
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import find_run_anywhere
 from ripieno.orchestrator.errors import BadInput
@@ -133,16 +134,13 @@ def _write_export(run: str, recorded: RecordedRun, folder: Path, checkpoint: Pat
     if is_plain and checkpoint is None and not is_winner:
         problem = f"the model has no save_pretrained() method. {interface.input_warning}"
         raise NotExported(run, f"{problem} Use its weights file instead: {trained.model}")
-    temporary = folder.with_name(f".{folder.name}.tmp")
-    rmtree(temporary, ignore_errors=True)
-    try:
+    with write_folder_atomically(folder) as temporary:
         if checkpoint is not None and not is_pretrained:
-            temporary.mkdir(parents=True)
             move(checkpoint, temporary / "model.safetensors")
         elif is_pretrained:
+            temporary.rmdir()  # a user's own method may insist on creating it
             save_pretrained(task, model, temporary)
         elif is_plain:
-            temporary.mkdir(parents=True)
             copyfile(trained.model, temporary / trained.model.name)
         else:
             _save_table_model(model, trained, temporary)
@@ -154,9 +152,6 @@ def _write_export(run: str, recorded: RecordedRun, folder: Path, checkpoint: Pat
             save_interface(interface, temporary)
         if interface.prepared_by:
             task._warn_once(interface.input_warning)
-        temporary.rename(folder)
-    finally:
-        rmtree(temporary, ignore_errors=True)
 
 
 def _save_arguments(files: RunFolder, folder: Path) -> None:
@@ -165,7 +160,6 @@ def _save_arguments(files: RunFolder, folder: Path) -> None:
 
 
 def _save_table_model(model: nn.Module, files: RunFolder, folder: Path) -> None:
-    folder.mkdir(parents=True)
     try:
         if not isinstance(save_traced(model, [load_call(files.example)], folder / GRAPH_FILE)[2][0], Tensor):
             raise TypeError("its output is not a single tensor")

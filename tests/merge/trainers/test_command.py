@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 import torch
 
+from ripieno._shared.atomic_folder_write import UNFINISHED
 from ripieno.trainers import encode
 from ripieno.trainers.merging import open_source
-from ripieno.trainers.merging.io.shard_writer import UNFINISHED
 from tests.support.forked_command import Command
 from tests.support.merge_command import run_merge_command
 

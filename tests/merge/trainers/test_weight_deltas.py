@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import errno
+import os
+import signal
 from pathlib import Path
 
 import pytest
@@ -12,6 +15,7 @@ from hypothesis import strategies as st
 from ripieno.trainers import Tensors, encode
 from ripieno.trainers.merging import Source, open_source
 from ripieno.trainers.merging.errors import OptionInvalid, SourceInvalid, SourceNonFinite
+from ripieno.trainers.merging.io import weight_delta_writer
 from ripieno.trainers.merging.io.weight_delta_writer import write_residual
 from ripieno.trainers.tensors.safetensors_encoding import same_bits
 from tests.support.merge_command import run_merge_command
@@ -89,6 +93,54 @@ def test_a_residual_finds_its_base_after_a_move(tmp_path: Path) -> None:
     assert same_bits(open_source("again", after / "out", base=model).tensor("a"), model.tensor("a"))
     base = open_source("base", (after / "base.safetensors").rename(tmp_path / "elsewhere"))
     assert same_bits(open_source("again", after / "out", base=base).tensor("a"), model.tensor("a"))
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_a_writer_that_fails_midway_leaves_the_folder_as_it_was(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exists: bool
+) -> None:
+    def fill_disk(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "full")
+
+    model, base = tuned(tmp_path)
+    if exists:
+        (tmp_path / "out").mkdir()
+        (tmp_path / "out" / "notes.txt").touch()
+    before = sorted(tmp_path.rglob("*"))
+    monkeypatch.setattr(weight_delta_writer, "copy_config_files", fill_disk)
+    with pytest.raises(OSError, match="full"):
+        write_residual(model, base, tmp_path / "out")
+    assert sorted(tmp_path.rglob("*")) == before
+
+
+@pytest.mark.parametrize("exists", [False, True])
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_a_writer_that_is_killed_midway_shows_no_files_and_can_be_repeated(tmp_path: Path, exists: bool) -> None:
+    model, base = tuned(tmp_path)
+    out = tmp_path / "out"
+    if exists:
+        out.mkdir()
+    if not (child := os.fork()):
+        try:
+            vars(weight_delta_writer)["copy_config_files"] = lambda *_: signal.raise_signal(signal.SIGKILL)
+            write_residual(model, base, out)
+        finally:
+            os._exit(1)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGKILL
+    assert any(tmp_path.rglob("residual.safetensors"))
+    assert out.exists() == exists
+    assert not any(out.glob("[!.]*"))
+    assert run_merge_command(["residual", "--out", str(out), "--base", str(base.files[0]), str(model.files[0])]) == 0
+    assert same_bits(open_source("again", out).tensor("a"), model.tensor("a"))
+    assert not any(tmp_path.rglob(".*"))
+
+
+def test_a_residual_can_be_written_into_the_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    model, base = tuned(tmp_path)
+    (tmp_path / "out").mkdir()
+    monkeypatch.chdir(tmp_path / "out")
+    write_residual(model, base, Path())
+    assert same_bits(open_source("again", Path()).tensor("a"), model.tensor("a"))
 
 
 def test_invalid_residuals_are_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from torch import Tensor
 
+from ripieno._shared.atomic_folder_write import write_folder_atomically
 from ripieno.trainers.merging.errors import OptionInvalid, SourceInvalid, SourceNonFinite
-from ripieno.trainers.merging.io.atomic_folder_write import write_folder_atomically
 from ripieno.trainers.merging.io.robust_weight_signature_reader import SIGNATURE as FILE
 from ripieno.trainers.merging.method_interface import Option, Recipe
 from ripieno.trainers.merging.nan_checks import count_non_finite, is_finite
@@ -39,7 +39,7 @@ def write_signature(model: Source, base: Source, folder: Path, layers: Sequence[
     Args:
         model, base: Models with the same tensors. `model` was trained on corrupted data, from the base or from the
         base's starting point.
-        folder: A new or empty folder, left empty on failure.
+        folder: A new or empty folder, left as it was on failure.
         layers: Name patterns such as "blocks.0.*". By default, the layer with the lowest index (the first number in
             each name). Integer tensors and running statistics are always excluded.
     Returns:
@@ -65,7 +65,7 @@ def write_signature(model: Source, base: Source, folder: Path, layers: Sequence[
             f"the selected layers are identical to those of the base {base.name!r}, so there is no difference to "
             "store; set `layers` to layers that were fine-tuned",
         )
-    with write_folder_atomically(folder), (folder / FILE).open("wb") as stream:
+    with write_folder_atomically(folder) as staging, (staging / FILE).open("wb") as stream:
         stream.writelines(encode(signature))
     return signature
 

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from torch import Tensor
 
+from ripieno._shared.atomic_folder_write import UNFINISHED, move_files
 from ripieno._shared.uri_detection import describe_uri
 from ripieno.trainers.merging.errors import DiskTooSmall, ResultNonFinite, SourceNonFinite
 from ripieno.trainers.merging.io.checkpoint_reader import INDEX, SINGLE
@@ -37,7 +38,6 @@ from ripieno.trainers.weights.model_description import ModelDescription, read_pr
 from ripieno.trainers.weights.privacy_loss_metadata import PrivacyRecord
 
 MANIFEST = "merge.json"
-UNFINISHED = ".unfinished"
 SHARD_BYTES = 5_000_000_000
 
 
@@ -196,8 +196,7 @@ def merge_to_folder(
         manifest = _write_staged(staging, writer, plan, folder)
         shard_log.close()
         (folder / MANIFEST).unlink(missing_ok=True)
-        for path in sorted(staging.iterdir(), key=lambda path: path.name == MANIFEST):  # the manifest goes last
-            path.replace(folder / path.name)
+        move_files(staging, folder, last=MANIFEST)
         shutil.rmtree(staging)
         return manifest
     except Interrupted:

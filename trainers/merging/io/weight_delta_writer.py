@@ -13,8 +13,8 @@ import torch
 from msgspec import Meta, to_builtins
 from torch import Tensor
 
+from ripieno._shared.atomic_folder_write import write_folder_atomically
 from ripieno.trainers.merging.errors import OptionInvalid, SourceInvalid, SourceNonFinite
-from ripieno.trainers.merging.io.atomic_folder_write import write_folder_atomically
 from ripieno.trainers.merging.io.checkpoint_reader import CONFIG_FILE
 from ripieno.trainers.merging.io.config_files import copy_config_files
 from ripieno.trainers.merging.io.weight_delta_reader import (
@@ -100,7 +100,7 @@ def write_residual(
 
     Args:
         model, base: Models with the same tensors.
-        folder: A new or empty folder, left empty on failure.
+        folder: A new or empty folder, left as it was on failure.
         share: Size budget as a fraction of the model's size; 0 means lossless.
         metadata: Metadata for the safetensors file.
     Raises:
@@ -125,11 +125,11 @@ def write_residual(
         stored, kept = _pack_low_rank(model, base, changed, limit)
     settings = Settings(_locate_base(base, folder), {name: crc32(view_bytes(base.tensor(name))) for name in changed})
     start, names = make_safetensors_header(stored, metadata)
-    with write_folder_atomically(folder):
-        with (folder / WEIGHTS).open("wb") as stream:
+    with write_folder_atomically(folder, last=SETTINGS) as staging:
+        with (staging / WEIGHTS).open("wb") as stream:
             stream.writelines([start, *(view_bytes(stored[name]) for name in names)])
-        copy_config_files([model, base], folder)
-        (folder / SETTINGS).write_text(json.dumps(to_builtins(settings), indent=1), encoding="utf-8")
+        copy_config_files([model, base], staging)
+        (staging / SETTINGS).write_text(json.dumps(to_builtins(settings), indent=1), encoding="utf-8")
     return ResidualSummary(
         limit.count_bytes(stored), limit.model_bytes, kept, all(name.endswith(EXACT) for name in stored)
     )
