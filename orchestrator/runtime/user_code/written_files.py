@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any
 
+from ripieno._shared.run_logging.script_startup.ripieno_audit_hook import add_file_listener
 from ripieno._shared.run_logging.script_startup.ripieno_script_writes import WriteRecorder
 
 SHOWN = 3
@@ -26,7 +26,7 @@ class WrittenFiles:
         self._recorder = WriteRecorder(str(self._record), 0, ())
         self._taken_bytes = 0
         self._recorder.wrap_torch_save()
-        sys.addaudithook(self._audit)
+        add_file_listener(self._audit)
 
     def list_paths(self) -> list[str]:
         """Return the real paths of those files that still exist."""

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import os
 import socket
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from ripieno._shared.run_logging.scope import get_run_destination
+from ripieno._shared.run_logging.script_startup.ripieno_audit_hook import add_file_listener
 
 STAMPS_FIELD = "data_files"
 STAMPS_PER_RECORD = 50
@@ -69,7 +68,7 @@ def name_file(file: Path) -> str:
 @contextmanager
 def watch_files(watched: WatchedFiles | None = None) -> Iterator[WatchedFiles]:
     """Collect the files that this process uses within the block. Those that native code opens are not seen."""
-    _install_audit_hook()
+    add_file_listener(_note_open)
     watched = watched or WatchedFiles()
     _watchers.append(watched)
     try:
@@ -78,13 +77,9 @@ def watch_files(watched: WatchedFiles | None = None) -> Iterator[WatchedFiles]:
         _watchers.remove(watched)
 
 
-@cache  # an audit hook cannot be removed
-def _install_audit_hook() -> None:
-    def note(event: str, arguments: tuple[Any, ...]) -> None:
-        if _watchers and event == "open" and not isinstance(arguments[0], int):
-            path, _, flags = arguments
-            for watcher in _watchers:
-                files = watcher.wrote if flags & (os.O_TRUNC | os.O_WRONLY) else watcher.opened
-                files.add(Path(os.fsdecode(path)))
-
-    sys.addaudithook(note)
+def _note_open(event: str, arguments: tuple[Any, ...]) -> None:
+    if _watchers and event == "open" and not isinstance(arguments[0], int):
+        path, _, flags = arguments
+        for watcher in _watchers:
+            files = watcher.wrote if flags & (os.O_TRUNC | os.O_WRONLY) else watcher.opened
+            files.add(Path(os.fsdecode(path)))

@@ -43,7 +43,7 @@ class WriteRecorder:
                     file.write(json.dumps([self._trial, path]) + "\n")
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """Record what Python truncates or renames; a hook for `sys.addaudithook`."""
+        """Record what Python truncates or renames; a listener for `add_file_listener`."""
         if event == "open" and arguments[2] & os.O_TRUNC:
             self.record(arguments[0])
         elif event == "os.rename":

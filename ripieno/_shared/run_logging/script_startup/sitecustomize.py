@@ -17,7 +17,7 @@ def _start() -> None:
         module = import_module(f"ripieno_script_{name}")
         if name == "writes":
             recorder = module.WriteRecorder(**arguments)
-            sys.addaudithook(recorder.audit)
+            import_module("ripieno_audit_hook").add_file_listener(recorder.audit)
             call_after_import("torch", recorder.wrap_torch_save)
         elif name == "stacks":
             module.install(**arguments)
