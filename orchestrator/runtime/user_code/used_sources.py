@@ -12,6 +12,13 @@ from pathlib import Path
 from ripieno._shared.code_importer import SourceFiles
 from ripieno.orchestrator.engine.journal.records import Started
 
+OPTIMIZER_KEYS = {"optimizer", "server_optimizer", "outer_optimizer", "learning_rate_schedule"}
+CODE_KEYS = {"task", "callbacks", "objective", "command", "method", *OPTIMIZER_KEYS}
+"""The keys that name code, in whichever section or stage they are."""
+
+ARGUMENT_KEYS = {"model", "space", "enqueue", "run_config", "variables", "quorum", "aggregation", "compression"}
+"""The keys whose values reach the user's code or a plug-in, which may import or execute what they name."""
+
 SCRIPT = re.compile(r"(?<![\w./-])[\w./-]+\.(?:py|sh)\b")
 MODULE = re.compile(r"\b([A-Za-z_][\w.]*):[A-Za-z_]|(?:^|\s)(?:-m|--module)\s+([\w.]+)")
 """A module in `module:name`, or after Python's option -m."""
@@ -24,7 +31,7 @@ def list_used_files(files: SourceFiles, started: Started, scripts: Sequence[str]
         search.add_file(name)
     for script in scripts:
         search.add_file(script)
-    for text in _iter_texts(started.spec):
+    for text in _iter_code_texts(started.spec):
         search.add_mentioned(text)
     match started.spec:
         case {"flower": {"project": project}}:
@@ -32,11 +39,23 @@ def list_used_files(files: SourceFiles, started: Started, scripts: Sequence[str]
     return search.follow_imports()
 
 
+def _iter_code_texts(section: object) -> Iterator[str]:
+    if isinstance(section, Mapping):
+        for key, value in section.items():
+            if key in CODE_KEYS or key in ARGUMENT_KEYS:
+                yield from _iter_texts(value)
+            elif key != "tags":  # their keys are the user's
+                yield from _iter_code_texts(value)
+    elif isinstance(section, list | tuple):
+        for inner in section:
+            yield from _iter_code_texts(inner)
+
+
 def _iter_texts(value: object) -> Iterator[str]:
     if isinstance(value, str):
         yield value
     elif isinstance(value, Mapping):
-        yield from _iter_texts([*value, *(inner for key, inner in value.items() if key != "inherited_trials")])
+        yield from _iter_texts([*value, *value.values()])
     elif isinstance(value, list | tuple):
         yield " ".join(word for word in value if isinstance(word, str))  # an option and its value
         for inner in value:
