@@ -156,7 +156,7 @@ class Launcher:
 
     def _start_engine(self, output, argument, ranks, entry=ENTRY):
         options = ("--cpus", "1", "--nproc-per-node", str(ranks), "--set", "tracking.enabled=false")
-        python = ("env", f"PYTHONPATH={HERE.parents[1]}", sys.executable)
+        python = ("env", f"PYTHONPATH={HERE.parents[2]}", sys.executable)
         program = (*python, "-m", "tests.scripts.differential.forked_rank", self._server.name, entry, argument)
         return start_command(
             "run", *options, "--", *program, output=output, folder=output.parent, environment=VARIABLES
