@@ -3,7 +3,7 @@
 import time
 
 import torch.distributed as dist
-from torch import nn
+from torch import nn, optim
 
 from ripieno.distributed import BackupWorkers, init_process_group
 from ripieno.trainers.gradient_exchange import process_group
@@ -23,7 +23,8 @@ def start():
     after_init = len(made)
     dist.barrier()
     assert len(made) == after_init
-    model = BackupWorkers(nn.Embedding(2, 2), quorum="full")
+    net = nn.Embedding(2, 2)
+    model = BackupWorkers(net, optim.SGD(net.parameters(), lr=0.1), quorum="full")
     after_wrapping = len(made)
     model(model.module.weight.new_zeros(1).long()).sum().backward()
     assert len(made) == after_wrapping
