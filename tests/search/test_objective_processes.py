@@ -13,8 +13,8 @@ from mlflow import MlflowClient
 import ripieno
 from ripieno.cluster.launchers.launcher_interface import DRAIN_SIGNAL
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
-from ripieno.orchestrator.search.trial_workers import describe_trial_workers
 from ripieno.orchestrator.spec import Spec
 from ripieno.testing.local_launcher import LocalProcesses
 from tests.support.digits_runs import StopAfter
@@ -42,8 +42,8 @@ if case != "silent":
 """
 
 
-def open_pool(*given):
-    return open_remote_pool(*given, LocalProcesses(get_fork_server()), describe=describe_trial_workers)
+def open_pool(started, spec, values):
+    return open_remote_pool(started, spec, values, LocalProcesses(get_fork_server()), describe=get_verb(spec).members)
 
 
 @pytest.fixture
