@@ -16,7 +16,6 @@ from ripieno.orchestrator.runs.lifecycle.waiting_report import explain_waiting
 from ripieno.orchestrator.runs.replay.journal_replay import replay_actions
 from ripieno.orchestrator.runs.replay.stored_run_reader import read_replayable
 from ripieno.orchestrator.runs.state_machine_factory import build_core
-from ripieno.orchestrator.runs.statistics.run_statistics import Summary
 from ripieno.orchestrator.runs.statistics.time_breakdown import TimeBreakdown, TimeCategory, suggest_speedups
 from ripieno.orchestrator.runtime.summary.waiting_formatting import list_waiting_sentences
 from ripieno.orchestrator.text_formatting import format_duration
@@ -61,16 +60,15 @@ class RunAdvice(NamedTuple):
 
 def analyze_run(folder: Path) -> RunAdvice:
     """Analyze a finished or running run. Cost: One replay of its journal."""
-    run, breakdown, summary = read_replayable(folder), TimeBreakdown(), Summary()
+    run, breakdown = read_replayable(folder), TimeBreakdown()
     try:
         for batch, actions in replay_actions(build_core(run.spec), run.journal.records(), run.started.code):
             breakdown.observe(batch, actions)
-            summary.observe(batch, actions)
     except RunFailed:
         pass
     uses_s = {**breakdown.seconds(), TimeCategory.RECORD: _measure_artifacts_s(run.files)}
-    advice = list(suggest_speedups(run.spec, breakdown, uses_s, summary.workers))
-    waiting = explain_waiting(run.spec, summary.waiting)
+    advice = list(suggest_speedups(run.spec, breakdown, uses_s))
+    waiting = explain_waiting(run.spec, breakdown.summary.waiting)
     if waiting is not None and (waiting.remedy or waiting.balance):
         advice.append(" ".join(list_waiting_sentences(waiting)))
     return RunAdvice(run.files.run, uses_s, tuple(advice))

@@ -7,7 +7,6 @@ import pytest
 from ripieno.orchestrator.cli.performance_advice import RunAdvice, render_advice
 from ripieno.orchestrator.cli.run_output_formatting import render_text
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency
-from ripieno.orchestrator.runs.statistics.run_statistics import Summary
 from ripieno.orchestrator.runs.statistics.time_breakdown import TimeBreakdown, TimeCategory, suggest_speedups
 from ripieno.orchestrator.spec import Spec
 from tests.support.recorded_events import make_spec, simulate_run
@@ -17,12 +16,11 @@ LONG = {"epochs": 4, "evaluate_every": {"epochs": 4}}
 
 def seen(spec: Spec, latency: Latency) -> tuple[dict[TimeCategory, float], list[str], float]:
     """Simulate a run and return its time breakdown, its advice and its duration."""
-    spent, summary = TimeBreakdown(), Summary()
+    spent = TimeBreakdown()
     for batch, actions in simulate_run(spec, latency):
         spent.observe(batch, actions)
-        summary.observe(batch, actions)
     uses_s = spent.seconds()
-    return dict(uses_s), list(suggest_speedups(spec, spent, uses_s, summary.workers)), summary.elapsed_s
+    return dict(uses_s), list(suggest_speedups(spec, spent, uses_s)), spent.summary.elapsed_s
 
 
 SLOW_ONE = Latency(Constant(1.0), by_worker={3: Constant(4.0)}, by_kind={"aggregate": Constant(0.01)})

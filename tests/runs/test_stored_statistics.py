@@ -1,8 +1,10 @@
 """Statistics in snapshots equal those of the whole journal, and do not grow with the run."""
 
+from dataclasses import fields, make_dataclass
+
 import pytest
 
-from ripieno.orchestrator.engine.journal.stored_statistics import decode_statistics
+from ripieno.orchestrator.engine.journal.stored_statistics import decode_statistics, encode_statistics
 from ripieno.orchestrator.runs.html_report.chart_data import History, read_history
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.lifecycle.whole_run_statistics import TrainingStatistics
@@ -24,9 +26,29 @@ def test_statistics_survive_encoding_and_stay_bounded():
         if actions.closed and (step := actions.closed[0].round) in (400, 4000):
             stored = statistics.encode()
             sizes[step] = sum(map(len, stored.values()))
-            for part in (statistics.progress, statistics.summary, statistics.history):
+            for part in (statistics.progress, statistics.history):
                 assert decode_statistics(stored, type(part)) == part
     assert sizes[4000] <= 1.5 * sizes[400]
+
+
+def test_a_history_of_format_1_gets_the_summary_beside_it():
+    history = History()
+    for batch, actions in record_event_batches(make_spec(max_steps=20, quorum={"static": {"k": 3}})):
+        history.observe(batch, actions)
+    summary = history.summary
+    kept = {field.name: getattr(history, field.name) for field in fields(History) if field.name != "summary"}
+    copied = {
+        "elapsed_s": summary.elapsed_s,
+        "newest": summary.metrics,
+        "rounds": summary.closed,
+        "_classifier": summary.classifier,
+    }
+    earlier = make_dataclass("History", [*kept, *copied])(**kept, **copied)
+    encoded = encode_statistics([earlier, summary])
+    stored = dict(zip(["History.1", "Summary.1"], encoded.values(), strict=True))
+    assert History.decode(stored) == history
+    with pytest.raises(KeyError):
+        History.decode({"History.0": stored["History.1"]})
 
 
 def test_the_charts_of_a_resumed_run_need_no_replay(tmp_path, monkeypatch):
@@ -35,4 +57,6 @@ def test_the_charts_of_a_resumed_run_need_no_replay(tmp_path, monkeypatch):
     assert resume(folder, open_pool=make_virtual_opener()).outcome == "done"
     (whole := JournalFollower(read_run(folder), History)).read_new_records()
     monkeypatch.delattr(History, "observe")
-    assert read_history(folder).observer == whole.observer
+    stored = read_history(folder).observer
+    whole.observer.summary.failovers = stored.summary.failovers  # only the engine shows them the journal's resumes
+    assert stored == whole.observer

@@ -16,6 +16,7 @@ from ripieno.orchestrator.engine.core.event_and_action_types import (
     Work,
 )
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.runs.statistics.run_statistics import Summary
 from ripieno.orchestrator.runs.statistics.time_saved import FullQuorumEstimate, estimate_time_saved
 from ripieno.orchestrator.runtime.summary.worker_timings import Timings
 from ripieno.orchestrator.spec import Spec
@@ -54,12 +55,12 @@ def test_time_saved_is_unknown_if_late_gradients_are_interrupted() -> None:
     assert estimate_time_saved(make_spec(workers=2, late="interrupt", micro_batch_size=1), observed) is None
 
 
-def timings_of(spec: Spec, latency: Latency) -> tuple[Timings, FullQuorumEstimate]:
-    timings, observed = Timings(), FullQuorumEstimate()
+def timings_of(spec: Spec, latency: Latency) -> tuple[Timings, Summary]:
+    timings, summary = Timings(), Summary()
     for batch, actions in simulate_run(spec, latency):
         timings.observe(batch, actions)
-        observed.observe(batch, actions)
-    return timings, observed
+        summary.observe(batch, actions)
+    return timings, summary
 
 
 QUICK = {"init": Constant(0.0), "aggregate": Constant(0.0), "evaluate": Constant(0.0), PREPARE: Constant(0.0)}
@@ -67,12 +68,12 @@ QUICK = {"init": Constant(0.0), "aggregate": Constant(0.0), "evaluate": Constant
 
 def test_a_worker_that_never_finished_takes_at_least_its_elapsed_time() -> None:
     spec = make_spec(quorum={"static": {"k": 3}}, epochs=0.5)
-    timings, observed = timings_of(spec, Latency(Constant(1.0), factors={3: 1000.0}, by_kind=QUICK))
+    timings, summary = timings_of(spec, Latency(Constant(1.0), factors={3: 1000.0}, by_kind=QUICK))
     (never_s,) = timings.unfinished_s().values()
     assert list(timings.gradients_s) == ["worker-0", "worker-1", "worker-2"]
     assert timings.collect_gradient_times()["worker-3"] == [never_s]
-    assert never_s == pytest.approx(len(timings.waited_for))  # it was busy from the first round to the last
-    saved = estimate_time_saved(spec, observed)
+    assert never_s == pytest.approx(summary.rounds)  # it was busy from the first round to the last
+    saved = estimate_time_saved(spec, summary.full_quorum)
     assert saved is not None
     assert (saved.workers, saved.unfinished) == (4, 1)
     assert saved.actual_s < 0.1 * saved.same_data_s
@@ -89,10 +90,10 @@ def test_a_barely_started_last_gradient_does_not_affect_the_estimate() -> None:
 def test_warm_up_time_does_not_affect_the_time_saved(seconds: float) -> None:
     spec = make_spec(quorum={"static": {"k": 3}}, epochs=0.5)
     kinds = {**QUICK, PREPARE: Constant(seconds)}
-    timings, observed = timings_of(spec, Latency(Constant(1.0), factors={3: 5.0}, by_kind=kinds))
+    timings, summary = timings_of(spec, Latency(Constant(1.0), factors={3: 5.0}, by_kind=kinds))
     assert max(max(trips) for trips in timings.collect_gradient_times().values()) == pytest.approx(5.0)
-    assert timings.ready_s["worker-3"] == pytest.approx(seconds)
-    saved = estimate_time_saved(spec, observed)
+    assert {worker.worker: worker.ready_s for worker in summary.workers}["worker-3"] == pytest.approx(seconds)
+    saved = estimate_time_saved(spec, summary.full_quorum)
     assert saved is not None
     assert saved.actual_s < 0.4 * saved.same_data_s
 
@@ -105,10 +106,10 @@ def test_waiting_for_all_is_not_charged_with_the_contention_that_late_workers_ca
 
 def test_a_run_that_always_waited_for_all_saved_nothing() -> None:
     spec = make_spec(quorum="full", epochs=0.5)
-    timings, observed = timings_of(spec, Latency(ShiftedExponential(), by_kind={**QUICK, "aggregate": Constant(0.5)}))
-    saved = estimate_time_saved(spec, observed)
+    timings, summary = timings_of(spec, Latency(ShiftedExponential(), by_kind={**QUICK, "aggregate": Constant(0.5)}))
+    saved = estimate_time_saved(spec, summary.full_quorum)
     assert saved is not None
-    assert timings.tails_s == pytest.approx([0.5] * len(timings.waited_for))
+    assert timings.tails_s == pytest.approx([0.5] * summary.rounds)
     assert saved.actual_s == pytest.approx(saved.same_data_s)
 
 

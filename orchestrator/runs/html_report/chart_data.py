@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
@@ -21,9 +21,9 @@ from ripieno.orchestrator.engine.core.event_and_action_types import (
 from ripieno.orchestrator.engine.journal.stored_statistics import decode_statistics
 from ripieno.orchestrator.runs.replay.live_journal_reader import JournalFollower
 from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
-from ripieno.orchestrator.runs.statistics.run_statistics import RoundMeans
+from ripieno.orchestrator.runs.statistics.run_statistics import Summary
 from ripieno.orchestrator.runtime.strategy.worker_metric_aggregation import HOOK_PREFIXES
-from ripieno.orchestrator.runtime.summary.late_worker_results import ResultClassifier, Verdict
+from ripieno.orchestrator.runtime.summary.late_worker_results import Verdict
 
 CELLS = 240
 """Maximum number of cells. After a few seconds, more than half of them are in use."""
@@ -102,26 +102,31 @@ class History:
     """Chart data of one run. Memory does not grow with the length of the run.
 
     Attributes:
+        summary: The run's clock, rounds and latest metrics, which every view reads.
         started_s: Start of the first round, or None before it. The timeline's clock starts there, to omit start-up.
         curves: The loss, evaluation metrics, policy entropies and the hooks' metrics.
-        newest: Latest value of each metric.
         connected: Each worker's (joined, left) intervals. `left` is inf while it is connected.
         lost_ranks: The latest losses of a script's ranks, oldest first.
     """
 
-    elapsed_s: float = 0.0
+    summary: Summary = field(default_factory=Summary)
     started_s: float | None = None
     curves: dict[str, Curve] = field(default_factory=dict)
-    newest: dict[str, float] = field(default_factory=dict)
-    rounds: RoundMeans = field(default_factory=RoundMeans)
     timeline: Timeline = field(default_factory=Timeline)
     connected: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
     lost_ranks: list[LostRank] = field(default_factory=list)
-    _classifier: ResultClassifier = field(default_factory=ResultClassifier)
+
+    @staticmethod
+    def decode(stored: Mapping[str, str]) -> History:
+        """Return the history in a snapshot's statistics. Raises KeyError."""
+        history = decode_statistics(stored, History)
+        if "Summary.1" in stored:  # format 1 has it beside the history
+            history.summary = decode_statistics(stored, Summary)
+        return history
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         """Process one event batch; see `Observer`."""
-        now_s = self.elapsed_s = batch.now_s
+        now_s = batch.now_s
         if self.started_s is None and actions.starts_rounds:
             self.started_s = now_s
         timeline_s = 0.0 if self.started_s is None else now_s - self.started_s
@@ -135,19 +140,16 @@ class History:
                 self.connected[event.worker].append((joined_s, now_s))
                 if event.worker.startswith(f"{RANK}-") and event.cause is not Cause.PREEMPTED:
                     self.lost_ranks = [*self.lost_ranks, LostRank(event.worker, event.cause, now_s)][-MAX_LOST_RANKS:]
-        for answer in self._classifier.answers(batch, actions):
+        for answer in self.summary.add(batch, actions):
             if answer.worker in self.connected and answer.counts not in (Counts.TRANSFER, *CONTROL):
                 end_s, results = timeline_s - answer.age_s, answer.results * (answer.counts is Counts.QUORUM)
                 self.timeline.add(answer.worker, end_s - answer.total_s, end_s, answer.verdict, results=results)
                 if results and answer.verdict is Verdict.IN_TIME:
                     self._note_return(answer.worker, now_s - answer.age_s)
         for time_s, row in actions.time_rows(now_s):
-            self.newest.update(row.metrics)
             for name, value in row.metrics.items():
                 if name == "loss" or name.startswith(PLOTTED_PREFIXES):
                     self.curves.setdefault(name, Curve()).add(Point(time_s, value, row.step))
-        for closed in actions.closed:
-            self.rounds.add(closed.closed_s, closed.closed_s - closed.opened_s, closed.wait_for, closed.present)
 
     def _note_return(self, worker: str, at_s: float) -> None:
         if at_s < self.connected[worker][-1][0]:  # steps are reported late, so this is the lost process's
@@ -159,7 +161,7 @@ class History:
 
 def read_history(folder: Path) -> JournalFollower[History]:
     """Read a run's journal up to its end or failure. Errors and cost are those of `explain.decisions`."""
-    follower = JournalFollower(read_run(folder), History, lambda stored: decode_statistics(stored, History))
+    follower = JournalFollower(read_run(folder), History, History.decode)
     follower.read_new_records()
     return follower
 

@@ -110,22 +110,22 @@ def chart_tables(tables: Mapping[str, pa.Table]) -> Iterator[Chart]:
 
 def chart_timings(run: Run, history: History) -> Iterator[Chart]:
     """Chart the rounds' durations and quorums, and the worker timeline."""
-    _, _, waited_for, _ = history.rounds.columns
+    _, _, waited_for, _ = history.summary.closed.columns
     if max(waited_for, default=0) > 1:  # a search waits for single results
-        yield from chart_rounds(history.rounds, "clients" if run.verb == "federate" else "workers")
+        yield from chart_rounds(history.summary.closed, "clients" if run.verb == "federate" else "workers")
     yield from chart_workers(history)
 
 
 def select_headline_metrics(run: Run, history: History) -> Mapping[str, str]:
     """Return the headline metrics: those of the final model, or else the latest."""
-    metrics = run.metrics or history.newest
+    metrics = run.metrics or history.summary.metrics
     evaluated = sorted((name for name in metrics if name.startswith(EVALUATION_PREFIXES)), key=rank_metric)
     values = {name.replace("_", " "): f"{metrics[name]:.4g}" for name in evaluated[:MAX_HEADLINE_METRICS]}
-    elapsed_s = run.outcome.elapsed_s if run.outcome else history.elapsed_s
+    elapsed_s = run.outcome.elapsed_s if run.outcome else history.summary.elapsed_s
     saved = run.outcome.time_saved if run.outcome else None
     if saved is not None and saved.actual_s < saved.same_data_s:
         values["time saved by backup workers"] = f"{1 - saved.actual_s / saved.same_data_s:.0%}"
-    count = history.newest.get("round", history.rounds.count)  # a federation counts model versions
+    count = history.summary.metrics.get("round", history.summary.rounds)  # a federation counts model versions
     rounds = {"rounds": f"{count:,.0f}"} if count and run.verb in SINGLE_MODEL_VERBS else {}
     return {**values, **rounds, "time": format_duration(elapsed_s)}
 
@@ -143,7 +143,7 @@ def chart_learning(histories: Mapping[str, History]) -> Iterator[Chart]:
     names = [name for history in histories.values() for name in history.curves]
     evaluated = {name.partition("_")[2] for name in names if name.startswith(SPLITS)}
     several = len(histories) > 1
-    unit = "round" if all("round" in history.newest for history in histories.values()) else "step"
+    unit = "round" if all("round" in history.summary.metrics for history in histories.values()) else "step"
     for metric in ["loss", *sorted(evaluated - {"loss"})]:
         title, by_step, by_time = metric.replace("_", " "), [], []
         for number, (run, history) in enumerate(histories.items()):
@@ -180,7 +180,7 @@ def chart_hooks(history: History) -> Iterator[Chart]:
             hook, quantity, *layer = name.split("/", 2)
             lines = charts.setdefault(f"{hook}: {quantity.replace('_', ' ')}", [])
             lines.append(_build_line(curve.points, "step", "".join(layer), PALETTE[len(lines) % len(PALETTE)]))
-    unit = "round" if "round" in history.newest else "step"
+    unit = "round" if "round" in history.summary.metrics else "step"
     for title, lines in sorted(charts.items()):
         yield Chart(title, "", lines, unit, title.partition(": ")[2], per_row=2)
 
@@ -188,10 +188,10 @@ def chart_hooks(history: History) -> Iterator[Chart]:
 def chart_workers(history: History) -> Iterator[Chart]:
     """Chart the worker timeline from the first round on. With many workers, show those that were late most often."""
     timeline, started_s = history.timeline, history.started_s
-    if started_s is None or history.elapsed_s == started_s or not history.connected:
+    if started_s is None or history.summary.elapsed_s == started_s or not history.connected:
         return
     names = sorted(history.connected, key=lambda worker: (-timeline.get_late_share(worker), worker))[:MAX_WORKERS]
-    cells = ceil((history.elapsed_s - started_s) / timeline.cell_s)
+    cells = ceil((history.summary.elapsed_s - started_s) / timeline.cell_s)
     x = [round(started_s + (cell + 0.5) * timeline.cell_s, 3) for cell in range(cells)]
     z = [_compute_states(history, name, started_s, cells) for name in names]
     caption = "each worker's main activity in each time interval, starting with the first round"
@@ -206,7 +206,7 @@ def _compute_states(history: History, worker: str, started_s: float, cells: int)
     timeline = history.timeline
     connected_s = [0.0] * cells
     for joined_s, left_s in history.connected[worker]:
-        start_s, end_s = max(joined_s - started_s, 0.0), min(left_s, history.elapsed_s) - started_s
+        start_s, end_s = max(joined_s - started_s, 0.0), min(left_s, history.summary.elapsed_s) - started_s
         for cell, part_s in split_into_cells(start_s, end_s, timeline.cell_s):
             connected_s[cell] += part_s
     zeros = [0.0] * cells

@@ -350,7 +350,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             if core is not None:  # otherwise the restore failed and the journal is unchanged
                 end_journal(run.journal, _build_end_record(run, ending, core, failed.reason))
         release(ending.outcome)
-    summary = statistics.summary if statistics else session_summary
+    summary = statistics.history.summary if statistics else session_summary
     if resumed and not statistics:
         summary = _summarize_whole_run(run, ending, session_summary)
     if run.verb.detects_stragglers:
@@ -433,7 +433,7 @@ def _drive_core(
         )
         run.journal.append(record)
         if statistics:
-            statistics.summary.failovers.observe_record(record)
+            statistics.history.summary.failovers.observe_record(record)
         reconcile(core, pool)
     federate = run.spec.federate  # client state leaves memory with snapshots, whose cost then grows with the interval
     spills = federate and federate.keeps_client_values and federate.part <= RARELY_SAMPLED

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
@@ -14,7 +14,6 @@ from ripieno.orchestrator.errors import DecisionMismatch, JournalDamaged, RunFai
 from ripieno.orchestrator.runs.lifecycle.run_storage_handles import OpenRun
 from ripieno.orchestrator.runs.replay.journal_replay import drop_retried_failures, load_snapshot, replay_batch
 from ripieno.orchestrator.runs.state_machine_factory import build_core
-from ripieno.orchestrator.runs.statistics.run_statistics import Summary
 from ripieno.orchestrator.runs.terminal.progress_statistics import ProgressTracker
 
 if TYPE_CHECKING:
@@ -27,15 +26,13 @@ class TrainingStatistics:
 
     progress: ProgressTracker
     history: History
-    summary: Summary = field(default_factory=Summary)
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.progress.add(batch, actions)
-        self.summary.observe(batch, actions)
         self.history.observe(batch, actions)
 
     def encode(self) -> dict[str, str]:
-        return encode_statistics((self.progress, self.summary, self.history))
+        return encode_statistics((self.progress, self.history))
 
 
 def load_statistics(run: OpenRun) -> TrainingStatistics | None:
@@ -49,11 +46,11 @@ def load_statistics(run: OpenRun) -> TrainingStatistics | None:
 def _replay_from(run: OpenRun, point: RestorePoint) -> TrainingStatistics:
     from ripieno.orchestrator.runs.html_report.chart_data import History
 
-    core, stored = build_core(run.spec), point.statistics
+    core = build_core(run.spec)
     statistics = TrainingStatistics(ProgressTracker(run.verb.goal(run.spec)), History())
     if point.state is not None:
-        statistics.progress = decode_statistics(stored, ProgressTracker)
-        statistics.summary, statistics.history = decode_statistics(stored, Summary), decode_statistics(stored, History)
+        statistics.progress = decode_statistics(point.statistics, ProgressTracker)
+        statistics.history = History.decode(point.statistics)
         load_snapshot(core, point)
     # The snapshot's own record tells whether the engine stopped cleanly.
     was_last = point.state is not None and isinstance(next(run.journal.records(point.since - 1)), Snapshot)
@@ -61,5 +58,5 @@ def _replay_from(run: OpenRun, point: RestorePoint) -> TrainingStatistics:
         if isinstance(record, EventBatch):
             statistics.observe(record, replay_batch(core, record, point.code or run.started.code))
         else:
-            statistics.summary.failovers.observe_record(record)
+            statistics.history.summary.failovers.observe_record(record)
     return statistics

@@ -284,6 +284,10 @@ class Summary:
         )
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
+        self.add(batch, actions)
+
+    def add(self, batch: EventBatch, actions: Actions) -> Sequence[Answer]:
+        """Process one event batch, and return its classified results."""
         self.elapsed_s = batch.now_s
         self.speed.observe(batch, actions)
         self.full_quorum.observe(batch, actions)
@@ -310,6 +314,7 @@ class Summary:
         for closed in actions.closed:
             round_s = closed.closed_s - closed.opened_s
             self.closed.add(closed.closed_s, round_s, closed.wait_for, closed.present)
+        return answers
 
     def _count(self, answer: Answer) -> None:
         if answer.cause is not None:

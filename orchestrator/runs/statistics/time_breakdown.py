@@ -15,7 +15,8 @@ from ripieno.orchestrator.engine.core.event_and_action_types import (
     Left,
     Result,
 )
-from ripieno.orchestrator.runtime.summary.late_worker_results import Answer, ResultClassifier, Verdict
+from ripieno.orchestrator.runs.statistics.run_statistics import Summary
+from ripieno.orchestrator.runtime.summary.late_worker_results import Answer, Verdict
 from ripieno.orchestrator.runtime.summary.run_outcome_types import WorkerStats
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.text_formatting import format_seconds
@@ -53,25 +54,24 @@ class TimeBreakdown:
     """Time breakdown. Before the first round it is wall time; after that, the average over the connected workers.
 
     Attributes:
+        summary: The run's clock, rounds and workers.
         started_s: Start of the first round, or None before it.
         answers: Number of results that were used.
         computed_s: Their total compute time.
         answered_s: Their total time from dispatch to arrival.
-        rounds: Number of closed rounds.
-        waited_for: Sum of their quorum sizes.
+        waited_for: Sum of the closed rounds' quorum sizes.
         stepped_s: Total time of their aggregation steps.
 
-    Cost: negligible beyond that of `ResultClassifier`.
+    Cost: negligible beyond that of `Summary`.
     """
 
+    summary: Summary = field(default_factory=Summary)
     started_s: float | None = None
     answers: int = 0
     computed_s: float = 0.0
     answered_s: float = 0.0
-    rounds: int = 0
     waited_for: int = 0
     stepped_s: float = 0.0
-    _now_s: float = 0.0
     _paused_s: float = 0.0
     _workers_s: float = 0.0  # connected worker-seconds since the first round began
     # `_workers_s` by category.
@@ -80,16 +80,15 @@ class TimeBreakdown:
     _blocked_s: float = 0.0  # part of that idle time spent waiting for an evaluation on the aggregator
     _connected: set[str] = field(default_factory=set)
     _paused: bool = False
-    _classifier: ResultClassifier = field(default_factory=ResultClassifier)
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         """Process one event batch; see `Observer`."""
         if self.started_s is not None:
-            passed_s = batch.now_s - self._now_s
+            passed_s = batch.now_s - self.summary.elapsed_s
             self._paused_s += passed_s * self._paused
             self._workers_s += passed_s * len(self._connected) * (not self._paused)
-        self._now_s, self._paused = batch.now_s, bool(actions.waiting)
-        answers = self._classifier.answers(batch, actions)
+        self._paused = bool(actions.waiting)
+        answers = self.summary.add(batch, actions)
         if self.started_s is not None:
             self._count(batch, answers)
         for event in batch.events:
@@ -107,7 +106,6 @@ class TimeBreakdown:
             self._uses_s[TimeCategory.OTHERS] += max(0.0, waited_s - sum(times.total_s for times in used))
             self._uses_s[TimeCategory.USED] += sum(times.after_count_s for times in used)
         for closed in actions.closed:
-            self.rounds += 1
             self.waited_for += closed.wait_for
             self.stepped_s += max(0.0, closed.closed_s - closed.met_s - self._blocked_s)
         if actions.starts_rounds:
@@ -116,8 +114,8 @@ class TimeBreakdown:
 
     def seconds(self) -> Mapping[TimeCategory, float]:
         """Return the seconds per category. They sum to the wall time up to the last event batch."""
-        started_s = self._now_s if self.started_s is None else self.started_s
-        rounds_s = self._now_s - started_s - self._paused_s
+        started_s = self.summary.elapsed_s if self.started_s is None else self.started_s
+        rounds_s = self.summary.elapsed_s - started_s - self._paused_s
         known_s = sum(self._uses_s.values())
         whole_s = max(self._workers_s, known_s) or 1.0
         shares = {**self._uses_s, TimeCategory.BETWEEN: whole_s - known_s}
@@ -155,20 +153,18 @@ class TimeBreakdown:
             self._blocked_s, self._idle_since_s = self._blocked_s + blocked_s, now_s
 
 
-def suggest_speedups(
-    spec: Spec, spent: TimeBreakdown, uses_s: Mapping[TimeCategory, float], workers: Sequence[WorkerStats]
-) -> Iterator[str]:
+def suggest_speedups(spec: Spec, spent: TimeBreakdown, uses_s: Mapping[TimeCategory, float]) -> Iterator[str]:
     """Yield a suggestion for each large part of the time, largest first.
 
     `uses_s` is the breakdown of `spent` plus the time after its last event batch.
     """
     threshold_s = max(MIN_SHARE * sum(uses_s.values()), MIN_SECONDS)
     for use, use_s in sorted(uses_s.items(), key=lambda item: -item[1]):
-        if use_s >= threshold_s and (sentence := _suggest(use, spec, spent, workers)):
+        if use_s >= threshold_s and (sentence := _suggest(use, spec, spent)):
             yield sentence
 
 
-def _suggest(use: TimeCategory, spec: Spec, spent: TimeBreakdown, workers: Sequence[WorkerStats]) -> str:
+def _suggest(use: TimeCategory, spec: Spec, spent: TimeBreakdown) -> str:
     verb = spec.verb
     match use:
         case TimeCategory.START:
@@ -177,9 +173,9 @@ def _suggest(use: TimeCategory, spec: Spec, spent: TimeBreakdown, workers: Seque
                 "`ripieno controller --local`, which keeps Ray running."
             )
         case TimeCategory.UNUSED if spec.train is not None:
-            return _suggest_fewer_workers(spent, len(workers))
+            return _suggest_fewer_workers(spent, len(spent.summary.workers))
         case TimeCategory.OTHERS:
-            return _describe_straggler(spec, workers)
+            return _describe_straggler(spec, spent.summary.workers)
         case TimeCategory.BETWEEN if verb in LONGER_ROUND_HINTS:
             return _suggest_longer_rounds(spent, LONGER_ROUND_HINTS[verb])
         case TimeCategory.EVALUATION if verb in EVALUATION_KEYS:
@@ -192,7 +188,7 @@ def _suggest(use: TimeCategory, spec: Spec, spent: TimeBreakdown, workers: Seque
 
 
 def _suggest_fewer_workers(spent: TimeBreakdown, workers: int) -> str:
-    needed = max(1, round(spent.waited_for / max(spent.rounds, 1)))
+    needed = max(1, round(spent.waited_for / max(spent.summary.rounds, 1)))
     if needed >= workers:
         return ""
     return (
@@ -202,14 +198,14 @@ def _suggest_fewer_workers(spent: TimeBreakdown, workers: int) -> str:
 
 
 def _suggest_longer_rounds(spent: TimeBreakdown, fix: str) -> str:
-    if not (spent.answers and spent.rounds):
+    if not (spent.answers and spent.summary.rounds):
         return ""
     computed_s = spent.computed_s / spent.answers
     carried_s = max(0.0, spent.answered_s / spent.answers - computed_s)
     return (
         f"On average, a worker computes a result in {format_seconds(computed_s)}, and transferring it takes "
         f"{format_seconds(carried_s)}. Combining the workers' results takes "
-        f"{format_seconds(spent.stepped_s / spent.rounds)}. {fix}."
+        f"{format_seconds(spent.stepped_s / spent.summary.rounds)}. {fix}."
     )
 
 

@@ -31,7 +31,6 @@ from ripieno.orchestrator.runs.replay.federated_site_status import SiteTracker
 from ripieno.orchestrator.runs.replay.live_journal_reader import JournalFollower
 from ripieno.orchestrator.runs.replay.run_status import Run, read_status_or_damage
 from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
-from ripieno.orchestrator.runs.statistics.run_statistics import Summary
 from ripieno.orchestrator.runs.terminal import WorkerStatus
 from ripieno.orchestrator.runs.terminal.progress_statistics import Frame, ProgressTracker
 from ripieno.orchestrator.runs.verb_registry import get_verb
@@ -101,21 +100,20 @@ class Source:
 class RunObserver:
     """An `Observer` that accumulates a run's chart data, progress, and statistics of workers and clients."""
 
-    def __init__(self, progress: ProgressTracker, site_tracker: SiteTracker, *, has_clients: bool = False) -> None:
-        self.summary, self.clients, self._has_clients = Summary(), ClientTracker(), has_clients
-        self.history, self.sites = History(), site_tracker
+    def __init__(
+        self, progress: ProgressTracker, history: History, sites: SiteTracker, *, has_clients: bool = False
+    ) -> None:
+        self.history, self.summary = history, history.summary
+        self.sites, self.clients, self._has_clients = sites, ClientTracker(), has_clients
         self._progress, self._read_s = progress, time.monotonic()
 
     @staticmethod
     def load(stored: Mapping[str, str]) -> RunObserver:
         """Restore the observer of a `train` run from a snapshot's statistics. Raises KeyError."""
-        observer = RunObserver(decode_statistics(stored, ProgressTracker), SiteTracker(()))
-        observer.history, observer.summary = decode_statistics(stored, History), decode_statistics(stored, Summary)
-        return observer
+        return RunObserver(decode_statistics(stored, ProgressTracker), History.decode(stored), SiteTracker(()))
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.history.observe(batch, actions)
-        self.summary.observe(batch, actions)
         self.sites.observe(batch)
         if self._has_clients:
             self.clients.observe(actions)
@@ -124,10 +122,10 @@ class RunObserver:
 
     def frame(self) -> Frame:
         """Return the current progress of a running run whose journal has been read to the end."""
-        return self._progress.frame(self.history.elapsed_s + time.monotonic() - self._read_s)
+        return self._progress.frame(self.summary.elapsed_s + time.monotonic() - self._read_s)
 
     def list_workers(self) -> Sequence[WorkerStatus]:
-        return self._progress.list_workers(self.history.elapsed_s + time.monotonic() - self._read_s)
+        return self._progress.list_workers(self.summary.elapsed_s + time.monotonic() - self._read_s)
 
 
 class SharedFollower:
@@ -139,7 +137,8 @@ class SharedFollower:
         self.spec, sites = run.spec, serve.sites if serve else ()
 
         def observe() -> RunObserver:
-            return RunObserver(ProgressTracker(goal), SiteTracker(sites), has_clients=run.spec.verb == "federate")
+            has_clients = run.spec.verb == "federate"
+            return RunObserver(ProgressTracker(goal), History(), SiteTracker(sites), has_clients=has_clients)
 
         self._follower = JournalFollower(run, observe, (lambda _: observe()) if skips else RunObserver.load)
         self._lock = Lock()

@@ -140,7 +140,7 @@ class _RunPage:
         skips = search is not None and search.autohas is None and self._url.get("tab") != "workers"
         follower = self._source.followers.get(self._stored.folder, skips=skips and not is_failed)
         if not follower.read_more(READ_S):
-            self._unread = format_duration(follower.read_state(lambda seen: seen.history.elapsed_s))
+            self._unread = format_duration(follower.read_state(lambda seen: seen.summary.elapsed_s))
         return follower
 
     @cached_property

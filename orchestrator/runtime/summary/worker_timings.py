@@ -24,10 +24,8 @@ class Timings:
 
     Attributes:
         gradients_s: Round trips of gradients, by worker.
-        other_work_s: Round trips of other work, by operation.
-        ready_s: Each worker's latest setup time.
+        other_work_s: Round trips of other work than setup, by operation.
         stopped_s: Each worker's longest interrupted gradient.
-        waited_for: Quorum size of each round.
         tails_s: For each round, the time from meeting the quorum to closing.
 
     Cost: 32 bytes per result.
@@ -35,9 +33,7 @@ class Timings:
 
     gradients_s: dict[str, list[float]] = field(default_factory=dict)
     other_work_s: dict[str, list[float]] = field(default_factory=dict)
-    ready_s: dict[str, float] = field(default_factory=dict)
     stopped_s: dict[str, float] = field(default_factory=dict)
-    waited_for: list[int] = field(default_factory=list)
     tails_s: list[float] = field(default_factory=list)
     _outstanding: dict[int, tuple[Assignment, float]] = field(default_factory=dict)
     _now_s: float = 0.0
@@ -54,7 +50,6 @@ class Timings:
                 self.gradients_s.setdefault(times.worker, []).append(times.duration_s)
             else:
                 self.stopped_s[times.worker] = times.duration_s
-        self.waited_for += (closed.wait_for for closed in actions.closed)
         self.tails_s += (closed.closed_s - closed.met_s for closed in actions.closed)
 
     def unfinished_s(self) -> dict[str, float]:
@@ -84,7 +79,5 @@ class Timings:
                 self.stopped_s[worker] = max(elapsed_s, self.stopped_s.get(worker, 0.0))
         elif kind in GRADIENTS:
             self.gradients_s.setdefault(worker, []).append(elapsed_s)
-        elif kind == PREPARE:
-            self.ready_s[worker] = elapsed_s
-        else:
+        elif kind != PREPARE:
             self.other_work_s.setdefault(kind, []).append(elapsed_s)

@@ -18,7 +18,7 @@ from ripieno.orchestrator.runs.html_report.plotly_figure import convert_chart
 from ripieno.orchestrator.runs.html_report.report import ReportSection, render_page
 from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import chart_learning, chart_workers
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
-from ripieno.orchestrator.runs.statistics.run_statistics import RoundMeans
+from ripieno.orchestrator.runs.statistics.run_statistics import RoundMeans, Summary
 from ripieno.orchestrator.runtime.result_files.chart_types import Chart, Series
 from ripieno.orchestrator.runtime.summary.late_worker_results import Verdict
 from tests.support.digits_runs import digits_spec, open_inline_pool
@@ -77,10 +77,10 @@ def test_downsampling_keeps_minima_and_maxima_in_time_order(count: int) -> None:
 
 def test_each_timeline_slice_shows_its_dominant_activity() -> None:
     half = CELLS / 2
-    history = History(elapsed_s=float(CELLS), started_s=0.0)
+    history = History(Summary(elapsed_s=float(CELLS)), started_s=0.0)
     history.connected = {"there": [(0.0, float("inf"))], "gone": [(0.0, half)]}
     history.timeline.add("there", 0.0, 1.0, Verdict.IN_TIME)
-    history.timeline.extend_to(history.elapsed_s)
+    history.timeline.extend_to(history.summary.elapsed_s)
     history.timeline.add("there", 1.0, half, Verdict.IN_TIME)
     history.timeline.add("there", half, CELLS - 1.0, Verdict.LATE)
     (chart,) = chart_workers(history)
@@ -102,8 +102,8 @@ def record_history() -> tuple[History, float]:
 def test_curves_are_plotted_by_step_and_by_time() -> None:
     history, _ = record_history()
     by_step, by_time = (convert_chart(chart)["data"][0] for chart in list(chart_learning({"r": history}))[:2])
-    assert by_step["x"] == list(range(1, history.rounds.count + 1))
-    assert by_time["x"] == pytest.approx(history.rounds.columns[0], abs=1e-3)
+    assert by_step["x"] == list(range(1, history.summary.closed.count + 1))
+    assert by_time["x"] == pytest.approx(history.summary.closed.columns[0], abs=1e-3)
     assert by_step["y"] == by_time["y"]
 
 

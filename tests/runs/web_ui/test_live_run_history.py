@@ -62,7 +62,7 @@ def test_a_failure_does_not_end_the_history_before_a_resume(tmp_path: Path) -> N
     with closing(FileJournal(tmp_path / "followed" / "journal", "followed")) as journal:
         for record in [STARTED, *EVENT_BATCHES[:9], FAILED]:
             journal.append(record)
-    assert read_history(tmp_path / "followed").observer.elapsed_s == EVENT_BATCHES[8].now_s
+    assert read_history(tmp_path / "followed").observer.summary.elapsed_s == EVENT_BATCHES[8].now_s
 
 
 @given(st.lists(st.tuples(st.sampled_from(list(Verdict)), st.floats(1e-3, 1e3)), min_size=1, max_size=50))
