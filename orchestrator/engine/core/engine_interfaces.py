@@ -51,13 +51,6 @@ class Strategy(Protocol):
         failures are due at once.
         """
 
-    def may_ask(self, worker: str) -> bool:
-        """Return True if the open round may still pin quorum work to this worker.
-
-        Also True for a worker that was already asked and would be asked again if its work were lost: the core tracks
-        asked workers itself, and calls this before it reports a loss.
-        """
-
     @property
     def finished(self) -> bool: ...
 
@@ -72,10 +65,6 @@ class Strategy(Protocol):
         They are complete once the strategy is finished.
         """
 
-    @property
-    def signals(self) -> Mapping[str, float]:
-        """Statistics of the last step for the quorum; see `Evidence.signals`."""
-
     def list_live_refs(self) -> Iterable[Ref]:
         """Return all references that may still be used: the roots of garbage collection and of snapshots."""
 
@@ -83,6 +72,19 @@ class Strategy(Protocol):
 
     can_stop: bool = False
     """It implements `stop`. Otherwise a request to stop interrupts the run."""
+
+    def may_ask(self, worker: str) -> bool:
+        """Return True if the open round may still pin quorum work to this worker.
+
+        Also True for a worker that was already asked and would be asked again if its work were lost: the core tracks
+        asked workers itself, and calls this before it reports a loss.
+        """
+        return False
+
+    @property
+    def signals(self) -> Mapping[str, float]:
+        """Statistics of the last step for the quorum; see `Evidence.signals`."""
+        return {}
 
     def stop(self) -> None:
         """Finish as soon as there is a model. Called once, for `EventBatch.stop`."""

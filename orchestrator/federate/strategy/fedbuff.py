@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from random import Random
 
 from msgspec import Struct, field
@@ -111,13 +111,6 @@ class BufferedFederation(FederatedStrategy):
             else:
                 rows.extend(self.state.versions.record_result(completed))
         return rows
-
-    def may_ask(self, worker: str) -> bool:
-        return False  # the round waits for one result, which is already requested
-
-    @property
-    def signals(self) -> Mapping[str, float]:
-        return {}
 
     def list_live_refs(self) -> Iterable[Ref]:
         state = self.state

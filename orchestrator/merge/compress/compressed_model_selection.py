@@ -130,16 +130,9 @@ class Compression(Strategy):
             rows.extend(handle(number, completed))
         return rows
 
-    def may_ask(self, worker: str) -> bool:
-        return False
-
     @property
     def finished(self) -> bool:
         return self._has_chosen and self.source.evaluation is None and self.chosen.evaluation is None
-
-    @property
-    def signals(self) -> Mapping[str, float]:
-        return {}
 
     @property
     def model(self) -> Model | None:

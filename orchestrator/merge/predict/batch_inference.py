@@ -97,9 +97,6 @@ class Prediction(Strategy):
             rows.append(Row(state.done, {PROGRESS: 100 * state.done / state.samples}, frequent=not self.finished))
         return rows
 
-    def may_ask(self, worker: str) -> bool:
-        return False
-
     @property
     def finished(self) -> bool:
         return bool(self.state.weights) and self.state.done == self.state.samples
@@ -112,10 +109,6 @@ class Prediction(Strategy):
     @property
     def final_metrics(self) -> Mapping[str, float] | None:
         return {} if self.finished else None
-
-    @property
-    def signals(self) -> Mapping[str, float]:
-        return {}
 
     def list_live_refs(self) -> Iterable[Ref]:
         return (self.state.weights or START,)

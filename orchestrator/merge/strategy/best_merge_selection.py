@@ -174,16 +174,9 @@ class MergeStrategy(Strategy):
         self._release_models()
         return self._report_test()
 
-    def may_ask(self, worker: str) -> bool:
-        return False
-
     @property
     def finished(self) -> bool:
         return self.state.phase is Phase.DONE
-
-    @property
-    def signals(self) -> Mapping[str, float]:
-        return {}
 
     @property
     def model(self) -> Model | None:

@@ -289,9 +289,6 @@ class GangRestarts(Strategy):
         counts = Counts.ASIDE if kind in (FIND_PORT, COMMAND) else Counts.BACKGROUND
         return Work(self.state.next_id - 1, 0, kind, {}, params, Place(worker), counts, Late.KEEP, NO_TIMEOUT_S)
 
-    def may_ask(self, worker: str) -> bool:
-        return False
-
     @property
     def finished(self) -> bool:
         return self.state.exit_code == 0
@@ -299,10 +296,6 @@ class GangRestarts(Strategy):
     @property
     def final_metrics(self) -> Mapping[str, float] | None:
         return None
-
-    @property
-    def signals(self) -> Mapping[str, float]:
-        return {}
 
     def list_live_refs(self) -> Iterable[Ref]:
         return ()

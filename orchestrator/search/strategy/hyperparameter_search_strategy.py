@@ -203,9 +203,6 @@ class TrialSearch(SteeredSearch):
         """End the search at the next result that leaves it with a usable trial."""
         self._state.stopping = True
 
-    def may_ask(self, worker: str) -> bool:
-        return False  # no work is pinned
-
     @property
     def finished(self) -> bool:
         return self._state.final is not None and self._state.final.done
@@ -229,10 +226,6 @@ class TrialSearch(SteeredSearch):
             return self._state.chosen
         best = self.table.best(1)[0]
         return ChosenTrial(best.trial, best.config, best.score, best.weights, confirmed=False)
-
-    @property
-    def signals(self) -> Mapping[str, float]:
-        return {}
 
     @property
     def table(self) -> TrialTable:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from math import inf, isfinite
 from typing import Any
 
@@ -131,9 +131,6 @@ class ObjectiveTrials(TrialOutcomes):
                 state.front.pop(number, None)
                 self._queue_trial(number, ActiveTrial(end, is_repeated=True))
 
-    def may_ask(self, worker: str) -> bool:
-        return False  # no result waits for another
-
     @property
     def finished(self) -> bool:
         state = self._state
@@ -154,10 +151,6 @@ class ObjectiveTrials(TrialOutcomes):
     @property
     def model(self) -> None:
         return None
-
-    @property
-    def signals(self) -> Mapping[str, float]:
-        return {}
 
     def list_live_refs(self) -> Iterable[Ref]:
         values = (ref for ref in self.list_checkpoints() if not is_checkpoint_path(ref))

@@ -98,9 +98,6 @@ class ProjectRounds(Strategy):
         state.metrics |= reported
         return [Row(state.round, metrics)] if reported or not state.is_finished else []
 
-    def may_ask(self, worker: str) -> bool:
-        return False
-
     @property
     def finished(self) -> bool:
         return self.state.is_finished
@@ -112,10 +109,6 @@ class ProjectRounds(Strategy):
     @property
     def final_metrics(self) -> Mapping[str, float]:
         return self.state.metrics
-
-    @property
-    def signals(self) -> Mapping[str, float]:
-        return {}
 
     def list_live_refs(self) -> Iterable[Ref]:
         return {self.state.weights, self.state.notes} - {NONE}

@@ -226,13 +226,6 @@ class Autohas(PolicySearch):
         """Select the model after the policy update in progress."""
         self._state.stopping = True
 
-    def may_ask(self, worker: str) -> bool:
-        return False  # no work is pinned
-
-    @property
-    def signals(self) -> Mapping[str, float]:
-        return {}
-
     @property
     def updates(self) -> int:
         """The number of policy updates so far."""
