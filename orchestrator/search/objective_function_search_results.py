@@ -8,8 +8,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
-from ripieno.orchestrator.engine.core.objective_function_trial_requests import SECONDS
-from ripieno.orchestrator.engine.spaces.trial_score import WORST
 from ripieno.orchestrator.engine.tensor_store.saved_checkpoints import CheckpointReplaced, copy_saved_checkpoint
 from ripieno.orchestrator.runtime.models.trial_table_rows import (
     TRIALS,
@@ -26,6 +24,7 @@ from ripieno.orchestrator.search.strategy.objective_function_search import Objec
 from ripieno.orchestrator.search.strategy.search_limits import warn_of_failed_majority
 from ripieno.orchestrator.search.strategy.trial_records import Status, count_causes
 from ripieno.orchestrator.search.trial_settings_and_results import (
+    build_trial_row,
     format_config,
     get_search_section,
     summarize_front,
@@ -121,22 +120,13 @@ def build_objective_rows(
     state = strategy.progress
     trials = {number: state.trials[number] for number in numbers}
     return [
-        TrialRow(
-            trial=number,
+        build_trial_row(
+            number,
+            trial,
+            strategy.settings.mode,
             rank=ranks.get(number),
-            status=trial.status,
-            value=strategy.to_value(trial.score) if trial.score > WORST else None,
-            epochs=trial.epochs,
-            seconds=trial.seconds,
-            worker=trial.worker,
-            began_s=trial.began_s,
-            ended_s=trial.ended_s,
             config=trial.config,
-            points=trial.points,
-            cause=trial.cause,
-            objectives={
-                name: {SECONDS: trial.seconds, **trial.others}.get(name) for name in strategy.settings.objectives
-            },
+            objectives={name: trial.measured.get(name) for name in strategy.settings.objectives},
             on_front=number in state.front,
             metrics=trial.others,
             distributions=trial.distributions,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
@@ -37,21 +37,10 @@ def record_validations(
 
 class _TaskTrials(TrialSource):
     def __init__(self, spec: Spec, strategy: TrialSearch) -> None:
-        super().__init__(len(strategy.settings.earlier))
+        super().__init__(strategy)
         self._spec = spec
         self._strategy = strategy
         self._changes_configs = get_search_section(spec).method.name == "pbt"
-
-    @property
-    def _trials(self) -> Mapping[int, Trial]:
-        return self._strategy.table.trials
-
-    def _list_active(self) -> Iterable[int]:
-        chains = self._strategy.state[0].chains
-        return (chain.key for chain in (*chains.ready, *chains.in_flight.values()))
-
-    def _is_paused(self, number: int) -> bool:
-        return self._changes_configs
 
     def _list_fixed(self, trial: Trial) -> Iterable[str]:
         return () if self._changes_configs else trial.config
@@ -80,7 +69,7 @@ class _ValidationLog:
             if completed.work.kind != "trial" or self._strategy.settings.plan.value(completed) is None:
                 continue
             number = int(get_numeric_param(completed.work, "number"))
-            trial = self._strategy.table.trials.get(number)
+            trial = self._strategy.trials.get(number)
             if trial is None or trial.ended_s != completed.result.received_s:  # a run of the confirmation
                 continue
             metrics = {name: value for name, value in completed.result.metrics.items() if name.startswith(VALIDATION)}

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.engine.spaces.search_space import Config
-from ripieno.orchestrator.engine.spaces.trial_score import WORST
+from ripieno.orchestrator.engine.spaces.trial_score import WORST, Mode, to_score
 from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
 from ripieno.orchestrator.runtime.models.trial_table_rows import (
     TrialRow,
@@ -19,7 +19,7 @@ from ripieno.orchestrator.runtime.result_files.result_writer_interface import Fi
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
 from ripieno.orchestrator.search.federated.trial_parameters import build_federated_settings
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
-from ripieno.orchestrator.search.strategy.trial_records import TrialTable
+from ripieno.orchestrator.search.strategy.trial_records import Trial, TrialTable
 from ripieno.orchestrator.spec import Search, Spec
 from ripieno.trainers.training.training_loop_options import LoopOptions, encode_options
 
@@ -93,25 +93,35 @@ def build_trial_rows(table: TrialTable, keep: int, plan: TrialPlan) -> Sequence[
     ranks = {kept.trial: rank for rank, kept in enumerate(best, start=1)}
     configs = {kept.trial: kept.config for kept in best}
     return [
-        TrialRow(
-            trial=number,
+        build_trial_row(
+            number,
+            trial,
+            plan.mode,
             rank=ranks.get(number),
-            status=trial.status,
-            value=plan.to_metric(trial.score) if trial.score > WORST else None,
-            epochs=trial.epochs,
-            seconds=trial.seconds,
-            worker=trial.worker,
-            began_s=trial.began_s,
-            ended_s=trial.ended_s,
             config=configs.get(number, trial.config),
-            points=trial.points,
-            cause=trial.cause,
             objectives={name: trial.others.get(name) for name in plan.objectives},
             on_front=number in table.front,
             metrics=trial.final,
         )
         for number, trial in sorted(table.trials.items())
     ]
+
+
+def build_trial_row(number: int, trial: Trial, mode: Mode, **fields: Any) -> TrialRow:
+    """Return a trial's row, with the `fields` that depend on the kind of search."""
+    return TrialRow(
+        trial=number,
+        status=trial.status,
+        value=to_score(trial.score, mode) if trial.score > WORST else None,
+        epochs=trial.epochs,
+        seconds=trial.seconds,
+        worker=trial.worker,
+        began_s=trial.began_s,
+        ended_s=trial.ended_s,
+        points=trial.points,
+        cause=trial.cause,
+        **fields,
+    )
 
 
 def write_trials(finished: FinishedRun, table: TrialTable, rows: Sequence[TrialRow], chosen: int) -> Results:

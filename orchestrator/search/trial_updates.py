@@ -115,11 +115,10 @@ class _TaskSource:
         """Return the trials in training; all of them after the search phase, whose end stops the paused ones."""
         if not isinstance(self._strategy, TrialSearch):
             return set()
-        state = self._strategy.state[0]
-        if state.phase is not self._phase:
-            self._phase = state.phase
+        if (phase := self._strategy.state[0].phase) is not self._phase:
+            self._phase = phase
             return self.trials.keys()
-        return {chain.key for chain in (*state.chains.ready, *state.chains.in_flight.values())}
+        return set(self._strategy.list_active())
 
     def describe(self, numbers: Collection[int], leaders: Collection[int]) -> TrialUpdate:
         """Describe some trials. With one objective, the best ones are among them and the earlier `leaders`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 
 from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
@@ -11,6 +11,7 @@ from ripieno.orchestrator.engine.spaces.trial_score import WORST
 from ripieno.orchestrator.runtime.models.trial_table_rows import format_config_value
 from ripieno.orchestrator.runtime.result_files.final_results_payload import STATUS
 from ripieno.orchestrator.search.strategy.objective_function_search import ObjectiveTrials
+from ripieno.orchestrator.search.strategy.search_steering import SteeredSearch
 from ripieno.orchestrator.search.strategy.trial_records import Status, Trial
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking import ChildRun
@@ -29,16 +30,17 @@ class TrialSource(ABC):
 
     backlog_limit: int | None = None
 
-    def __init__(self, first: int) -> None:
-        self._seen = first
+    def __init__(self, search: SteeredSearch) -> None:
+        self._search = search
+        self._seen = len(search.settings.earlier)
         self._running: set[int] = set()
 
     def list_ended(self, *, is_over: bool) -> list[int]:
-        numbers = {*self._running, *range(self._seen, len(self._trials))}
-        self._seen = len(self._trials)
-        self._running = {n for n in (*numbers, *self._list_active()) if not self._has_ended(n)}
+        numbers = {*self._running, *range(self._seen, len(self._search.trials))}
+        self._seen = len(self._search.trials)
+        self._running = {n for n in (*numbers, *self._search.list_active()) if not self._has_ended(n)}
         if not is_over:
-            self._running.update(filter(self._is_paused, numbers))
+            self._running.update(filter(self._search.is_paused, numbers))
         return sorted(numbers - self._running)
 
     def describe(self, number: int) -> ChildRun | None:
@@ -46,8 +48,8 @@ class TrialSource(ABC):
 
     def describe_running(self) -> list[ChildRun]:
         children = []
-        for number in sorted(self._running & self._trials.keys()):
-            trial = self._trials[number]
+        for number in sorted(self._running & self._search.trials.keys()):
+            trial = self._search.trials[number]
             names = {*self._list_fixed(trial)}
             params = {name: format_config_value(value) for name, value in trial.config.items() if name in names}
             tags = {STATUS: Status.RUNNING.value}
@@ -55,18 +57,8 @@ class TrialSource(ABC):
         return children
 
     def _has_ended(self, number: int) -> bool:
-        trial = self._trials.get(number)
+        trial = self._search.trials.get(number)
         return trial is not None and trial.status is not Status.RUNNING
-
-    @property
-    @abstractmethod
-    def _trials(self) -> Mapping[int, Trial]: ...
-
-    @abstractmethod
-    def _list_active(self) -> Iterable[int]: ...
-
-    @abstractmethod
-    def _is_paused(self, number: int) -> bool: ...
 
     @abstractmethod
     def _list_fixed(self, trial: Trial) -> Iterable[str]:
@@ -80,22 +72,12 @@ class EndedTrials(TrialSource):
     """The trials of a function or command."""
 
     def __init__(self, spec: Spec, strategy: ObjectiveTrials) -> None:
-        super().__init__(len(strategy.settings.earlier))
+        super().__init__(strategy)
         self._strategy = strategy
         self._is_tune = bool(spec.search and spec.search.advisor == "tune")
         self._is_optuna = bool(spec.search and spec.search.is_optuna) and not self._is_tune
         is_default = spec.tracking.trial_runs == "auto" and spec.tracking.uri is None
         self.backlog_limit = BACKLOG_LIMIT if is_default else None
-
-    @property
-    def _trials(self) -> Mapping[int, Trial]:
-        return self._strategy.progress.trials
-
-    def _list_active(self) -> Iterable[int]:
-        return self._strategy.progress.active
-
-    def _is_paused(self, number: int) -> bool:
-        return self._strategy.is_paused(number)
 
     def _list_fixed(self, trial: Trial) -> Iterable[str]:
         advisor = getattr(self._strategy, "advisor", None)
@@ -116,7 +98,7 @@ def watch_trials(spec: Spec, strategy: Strategy) -> EndedTrials | None:
 
 def build_trial_run(strategy: ObjectiveTrials, number: int, *, is_kept: bool = False) -> ChildRun:
     """Return a trial's nested run. The status of a kept trial is final, so it is also a parameter."""
-    trial = strategy.progress.trials[number]
+    trial = strategy.trials[number]
     metric = strategy.settings.metric
     value = strategy.to_value(trial.score)
     last = round(trial.epochs)

@@ -16,7 +16,6 @@ from optuna.distributions import (
     json_to_distribution,
 )
 
-from ripieno.orchestrator.engine.core.objective_function_trial_requests import SECONDS
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Domain, Float, Int, Parameter, Space
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.engine.spaces.trial_score import WORST
@@ -33,14 +32,12 @@ def convert_to_study(search: Search, trials: Sequence[Trial], started: datetime,
     with silence_optuna():
         study = optuna.create_study(directions=directions, **options)
     for trial in trials:
-        known = {SECONDS: trial.seconds, **trial.others}
-        value = trial.score if search.direction == "max" else -trial.score
         state = STATES.get(Status.STOPPED if trial.status is Status.WAITING else trial.status, "FAIL")
         has_values = trial.score > WORST and state != "FAIL"
         whole_steps = all(float(step).is_integer() for step, _ in trial.points)
         frozen = optuna.trial.create_trial(
             state=optuna.trial.TrialState[state],
-            values=[value, *(known[name] for name in search.objectives)] if has_values else None,
+            values=trial.list_values(search.direction, search.objectives) if has_values else None,
             params={name: to_scalar(value) for name, value in trial.config.items()},
             distributions={name: ranges[name] for name in trial.config},
             user_attrs={**trial.others, **{name: json.loads(text) for name, text in trial.attributes.items()}},

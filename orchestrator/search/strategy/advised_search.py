@@ -24,12 +24,10 @@ from ripieno.orchestrator.engine.core.objective_function_trial_requests import (
     MAX_PIECE_CHARS,
     NO_TRIAL,
     RUN_TRIAL,
-    SECONDS,
     STOP_TRIAL,
     TrialDetails,
     has_checkpoint,
 )
-from ripieno.orchestrator.engine.spaces.trial_score import WORST
 from ripieno.orchestrator.errors import OrderRefused, RunFailed
 from ripieno.orchestrator.search.methods.advisor_interface import Advice, Advisor, Request
 from ripieno.orchestrator.search.methods.searcher_interface import Checkpoint, Segment
@@ -287,9 +285,7 @@ class AdvisedTrials(ObjectiveTrials):
     def _check_limits(self) -> None:
         ending = self._advised.ending
         while ending and self._settle_end(ending[0]):
-            trial = self._state.trials[ending.pop(0).trial]
-            latest = {f"trial_{self.settings.metric}": self.to_value(trial.score)} if trial.score > WORST else {}
-            self._late_metrics = (self._late_metrics or {}) | latest
+            self._late_metrics = (self._late_metrics or {}) | self._get_trial_metric(ending.pop(0).trial)
         super()._check_limits()
 
     def _complete_config(self, given: dict[str, Json], position: int) -> dict[str, Json]:
@@ -315,8 +311,7 @@ class AdvisedTrials(ObjectiveTrials):
     def _settle_end(self, end: PendingEnd) -> bool:
         """Tell the advisor of a trial's end, and then judge the trial. Return False if the answer is pending."""
         number, active, status, failure, value = msgspec.structs.astuple(end)
-        trial = self._state.trials[number]
-        known = {SECONDS: trial.seconds, **trial.others}
+        known = self.trials[number].measured
         has_others = known.keys() >= self.settings.objectives.keys()
         values = (
             [value, *(known[name] for name in self.settings.objectives)] if value is not None and has_others else []

@@ -131,6 +131,7 @@ class TrialSearch(SteeredSearch):
     """
 
     settings: SearchSettings
+    _state: State
 
     def __init__(self, settings: SearchSettings, searcher: Searcher) -> None:
         self.settings, self.searcher = settings, searcher
@@ -232,6 +233,16 @@ class TrialSearch(SteeredSearch):
         return self._state.table
 
     @property
+    def trials(self) -> Mapping[int, Trial]:
+        return self.table.trials
+
+    def list_active(self) -> list[int]:
+        return [chain.key for chain in (*self._state.chains.ready, *self._state.chains.in_flight.values())]
+
+    def is_paused(self, number: int) -> bool:
+        return self.settings.method == "pbt"
+
+    @property
     def confirmation(self) -> Confirmation:
         """The retraining runs. Empty until the search ends, or if none were requested."""
         return self._state.confirmation
@@ -270,14 +281,6 @@ class TrialSearch(SteeredSearch):
     # -- orders -------------------------------------------------------------------------------------------------------
 
     @property
-    def steering(self) -> Steering:
-        return self._state.steering
-
-    @property
-    def _trials(self) -> Mapping[int, Trial]:
-        return self.table.trials
-
-    @property
     def _is_searching(self) -> bool:
         is_ending = self._state.ended_by or self.steering.is_finishing
         return self._state.phase in (Phase.INIT, Phase.SEARCH) and not is_ending
@@ -286,8 +289,7 @@ class TrialSearch(SteeredSearch):
         return 0.0 if self._state.phase is Phase.INIT else now_s - self._state.began_s
 
     def _has_result(self) -> bool:
-        chains = (*self._state.chains.ready, *self._state.chains.in_flight.values())
-        return bool(self.table.best(1)) or any(self.table.trials[chain.key].points for chain in chains)
+        return bool(self.table.best(1)) or any(self.trials[number].points for number in self.list_active())
 
     def _finish(self, *, confirms: bool) -> str:
         if self.settings.earlier and not confirms:
@@ -295,7 +297,7 @@ class TrialSearch(SteeredSearch):
         return super()._finish(confirms=confirms)
 
     def _can_stop_trial(self, number: int) -> bool:
-        return self.table.trials[number].status in (Status.RUNNING, Status.WAITING)
+        return self.trials[number].status in (Status.RUNNING, Status.WAITING)
 
     def _follow_orders(self) -> None:
         """End the trials that an order has stopped and no worker is training, and then the phase if it is over."""
@@ -305,13 +307,13 @@ class TrialSearch(SteeredSearch):
             self._interrupt(chain)
             self._withdraw(chain.key)
         for number in self.steering.stopped:
-            if (trial := self.table.trials[number]).status in (Status.WAITING, Status.STOPPED):
+            if (trial := self.trials[number]).status in (Status.WAITING, Status.STOPPED):
                 trial.status = Status.STOPPED
                 trial.cause = STOPPED_BY_ORDER
         self._rows += self._advance_phase()
 
     def _interrupt(self, chain: TrainingSegment) -> None:
-        points = self.table.trials[chain.key].points
+        points = self.trials[chain.key].points
         self.table.record_end(chain, Status.STOPPED, self.settings.plan.score(points[-1][1] if points else None))
 
     # -- requests -----------------------------------------------------------------------------------------------------
@@ -373,7 +375,7 @@ class TrialSearch(SteeredSearch):
         return metrics
 
     def _handle_trial_end(self, chain: TrainingSegment, completed: WorkResult, score: float) -> None:
-        plan, metrics, trial = self.settings.plan, completed.result.metrics, self.table.trials[chain.key]
+        plan, metrics, trial = self.settings.plan, completed.result.metrics, self.trials[chain.key]
         if plan.objectives and completed.result.outputs:
             trial.others = dict(plan.extract_objectives(metrics, trial.seconds))
         failed = completed.result.failure is not None or "out_of_memory" in metrics
@@ -413,7 +415,7 @@ class TrialSearch(SteeredSearch):
         state = self._state
         state.failed += 1
         state.traceback = (failure.traceback if failure else "") or state.traceback
-        self.settings.check_failure(state.failed, trial, self.table.trials[trial].cause, state.traceback)
+        self.settings.check_failure(state.failed, trial, self.trials[trial].cause, state.traceback)
         self._check_majority(is_over=False)
 
     def _check_majority(self, *, is_over: bool) -> None:
@@ -494,9 +496,7 @@ class TrialSearch(SteeredSearch):
         state, plan, chosen = self._state, self.settings.plan, self.chosen
         for run in state.confirmation.runs if plan.folds else ():  # trained on all folds; there is nothing to rank
             if run.weights and (number := state.candidates[0]) != chosen.trial:
-                chosen = ChosenTrial(
-                    number, self.table.trials[number].config, self.table.trials[number].score, NONE, False
-                )
+                chosen = ChosenTrial(number, self.trials[number].config, self.trials[number].score, NONE, False)
             chosen = msgspec.structs.replace(chosen, weights=run.weights or chosen.weights)
         for best in state.confirmation.ranking()[:1] if not plan.folds else ():
             if best.score > WORST:

@@ -53,9 +53,7 @@ from ripieno.orchestrator.search.strategy.objective_search_state import (
     State,
 )
 from ripieno.orchestrator.search.strategy.optuna_objective_study import OptunaStudy
-from ripieno.orchestrator.search.strategy.search_steering import (
-    STOPPED_BY_ORDER,
-)
+from ripieno.orchestrator.search.strategy.search_steering import STOPPED_BY_ORDER
 from ripieno.orchestrator.search.strategy.trial_records import Status, Trial
 
 PROGRESS_S = 5.0
@@ -108,8 +106,7 @@ class ObjectiveTrials(TrialOutcomes):
             number: Any = work.params["trial"]
             if work.kind == RUN_TRIAL:
                 self._handle_result(number, result)
-                if (trial := state.trials[number]).status is not Status.RUNNING and trial.score > WORST:
-                    latest[f"trial_{self.settings.metric}"] = self.to_value(trial.score)
+                latest |= self._get_trial_metric(number)
             else:
                 state.stopping -= 1
                 if self.settings.resources is not None:
@@ -171,8 +168,6 @@ class ObjectiveTrials(TrialOutcomes):
         if self._pruner:
             self._pruner.state = comparisons
         self._restore_steering()
-
-    # -- orders -------------------------------------------------------------------------------------------------------
 
     # -- requests -----------------------------------------------------------------------------------------------------
 

@@ -13,9 +13,6 @@ from ripieno.orchestrator.engine.core.event_and_action_types import (
     Json,
     Row,
 )
-from ripieno.orchestrator.engine.core.objective_function_trial_requests import (
-    SECONDS,
-)
 from ripieno.orchestrator.engine.spaces.trial_score import WORST, add_to_front, to_score
 from ripieno.orchestrator.errors import OrderRefused, RunFailed
 from ripieno.orchestrator.search.methods.given_configurations import check_added_values, list_drawn_parameters
@@ -33,7 +30,6 @@ from ripieno.orchestrator.search.strategy.search_steering import (
     PLANNED_TRIALS,
     STOPPED_BY_ORDER,
     SteeredSearch,
-    Steering,
 )
 from ripieno.orchestrator.search.strategy.trial_ranking import get_rank_key, rank_trials
 from ripieno.orchestrator.search.strategy.trial_records import Status, Trial, count_causes, find_front
@@ -45,6 +41,7 @@ class TrialOutcomes(SteeredSearch):
     """Judges trials, and applies limits and orders. Its subclass `ObjectiveTrials` runs the trials on workers."""
 
     settings: ObjectiveSearchSettings
+    _state: State
     _owes_row = False  # an order has ended a trial or the search outside `tell`, in this event batch
 
     def __init__(self, settings: ObjectiveSearchSettings, searcher: Searcher) -> None:
@@ -58,6 +55,13 @@ class TrialOutcomes(SteeredSearch):
     def progress(self) -> State:
         """The trials so far. Do not modify them."""
         return self._state
+
+    @property
+    def trials(self) -> Mapping[int, Trial]:
+        return self._state.trials
+
+    def list_active(self) -> Iterable[int]:
+        return self._state.active
 
     @property
     def final_metrics(self) -> Mapping[str, float] | None:
@@ -77,7 +81,6 @@ class TrialOutcomes(SteeredSearch):
         return {} if self.steering.skips_confirmation else score_finalists(self._state.trials, self._state.finalists)
 
     def is_paused(self, number: int) -> bool:
-        """Return True if a trial that has ended may continue with another configuration."""
         return self.settings.needs_checkpoints
 
     def to_value(self, score: float) -> float:
@@ -107,6 +110,12 @@ class TrialOutcomes(SteeredSearch):
             metrics[f"chosen_{self.settings.metric}"] = self.to_value(max(means.values()))
         return metrics
 
+    def _get_trial_metric(self, number: int) -> dict[str, float]:
+        """Return the metric to log for a trial, if it has ended with a value."""
+        trial = self.trials[number]
+        has_value = trial.status is not Status.RUNNING and trial.score > WORST
+        return {f"trial_{self.settings.metric}": self.to_value(trial.score)} if has_value else {}
+
     def _build_row(self, latest: Mapping[str, float]) -> Row:
         state = self._state
         progress = {"trials": float(state.ended), "stopped_early": float(state.stopped), "failed": float(state.failed)}
@@ -118,14 +127,6 @@ class TrialOutcomes(SteeredSearch):
     # -- orders --------------------------------------------------------------------------------------------------------
 
     @property
-    def steering(self) -> Steering:
-        return self._state.steering
-
-    @property
-    def _trials(self) -> Mapping[int, Trial]:
-        return self._state.trials
-
-    @property
     def _is_searching(self) -> bool:
         return not (self._state.ended_by or self.steering.is_finishing or self.searcher.finished)
 
@@ -134,26 +135,26 @@ class TrialOutcomes(SteeredSearch):
         return now_s - first.began_s if first else 0.0
 
     def _has_result(self) -> bool:
-        return self._state.best >= 0 or any(self._has_all_values(self._trials[n]) for n in self._state.active)
+        return self._state.best >= 0 or any(self._has_all_values(self.trials[n]) for n in self._state.active)
 
     def _has_all_values(self, trial: Trial) -> bool:
-        return trial.score > WORST and self.settings.objectives.keys() <= {SECONDS, *trial.others}
+        return trial.score > WORST and self.settings.objectives.keys() <= trial.measured.keys()
 
     def _can_stop_trial(self, number: int) -> bool:
         if self.settings.resources is None and self.settings.per_worker > 1:
             raise OrderRefused("with search.prefetch, a trial cannot be stopped. Finish the search instead")
-        status = self._trials[number].status
+        status = self.trials[number].status
         return status is Status.RUNNING or (status is Status.STOPPED and self.is_paused(number))
 
     def _complete_config(self, given: dict[str, Json], position: int) -> dict[str, Json]:
         if not self._is_optuna:
             return super()._complete_config(given, position)
-        check_added_values(given, list_drawn_parameters(trial.distributions for trial in self._trials.values()))
+        check_added_values(given, list_drawn_parameters(trial.distributions for trial in self.trials.values()))
         return given
 
     def _is_ordered_to_stop(self, number: int) -> bool:
         steering = self.steering
-        is_over = steering.is_finishing if self._trials[number].repeats is None else steering.skips_confirmation
+        is_over = steering.is_finishing if self.trials[number].repeats is None else steering.skips_confirmation
         return is_over or number in steering.stopped
 
     def _follow_orders(self) -> None:
@@ -167,7 +168,7 @@ class TrialOutcomes(SteeredSearch):
             self._owes_row = True
 
     def _end_by_order(self, number: int, active: ActiveTrial) -> None:
-        trial = self._trials[number]
+        trial = self.trials[number]
         is_single = number in self.steering.stopped
         trial.cause = STOPPED_BY_ORDER if is_single else f"the search was ended by {ORDER_TO_FINISH}"
         if not self._has_all_values(trial):
@@ -230,7 +231,7 @@ class TrialOutcomes(SteeredSearch):
     def _judge_trial(self, number: int, status: Status, failure: Failure | None, value: float | None) -> None:
         """Give an ended trial its status, and update the best one. Raises RunFailed."""
         state, settings, trial = self._state, self.settings, self._state.trials[number]
-        known = {SECONDS: trial.seconds, **trial.others}
+        known = trial.measured
         if failure is None and (missing := [name for name in settings.objectives if name not in known]):
             failure = Failure(
                 Cause.UNFIT,

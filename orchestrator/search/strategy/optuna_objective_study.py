@@ -11,7 +11,7 @@ from typing import Any
 from msgspec import Struct
 
 from ripieno.orchestrator.engine.core.event_and_action_types import Json
-from ripieno.orchestrator.engine.core.objective_function_trial_requests import SECONDS, TrialDetails
+from ripieno.orchestrator.engine.core.objective_function_trial_requests import TrialDetails
 from ripieno.orchestrator.engine.spaces.search_space import Config
 from ripieno.orchestrator.engine.spaces.trial_score import WORST, Mode
 from ripieno.orchestrator.search.methods.samplers import BEST
@@ -199,7 +199,6 @@ class OptunaStudy:
             name: [trial.config[name], distributions.setdefault(text, len(distributions))]
             for name, text in trial.distributions.items()
         }
-        values, known = [], {SECONDS: trial.seconds, **trial.others}
-        if trial.score > WORST and trial.status is not Status.RUNNING:
-            values = [trial.score if self._mode == "max" else -trial.score, *(known[name] for name in self._objectives)]
+        has_values = trial.score > WORST and trial.status is not Status.RUNNING
+        values = trial.list_values(self._mode, self._objectives) if has_values else []
         return [STATES.get(trial.status, "FAIL"), values, trial.epochs, params]

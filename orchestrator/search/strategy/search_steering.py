@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from abc import abstractmethod
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -56,11 +56,13 @@ class SteeredSearch(Strategy):
 
     Attributes:
         settings: A subclass of `SearchLimits`.
+        _state: A struct with the field `steering`.
     """
 
     can_stop = True
     settings: Any
     searcher: Searcher
+    _state: Any
 
     def steer(self, order: Order, now_s: float) -> str:
         match order.kind:
@@ -80,12 +82,22 @@ class SteeredSearch(Strategy):
         return answer
 
     @property
-    @abstractmethod
-    def steering(self) -> Steering: ...
+    def steering(self) -> Steering:
+        steering: Steering = self._state.steering
+        return steering
 
     @property
     @abstractmethod
-    def _trials(self) -> Mapping[int, Trial]: ...
+    def trials(self) -> Mapping[int, Trial]:
+        """The trials so far, by number. Do not modify them."""
+
+    @abstractmethod
+    def list_active(self) -> Iterable[int]:
+        """Return the trials that run, or wait for a worker."""
+
+    @abstractmethod
+    def is_paused(self, number: int) -> bool:
+        """Return True if a trial that has ended may continue with another configuration."""
 
     @property
     @abstractmethod
@@ -129,8 +141,8 @@ class SteeredSearch(Strategy):
         return "the search stops its trials, and finishes with the best so far"
 
     def _stop_trial(self, number: int) -> str:
-        if (trial := self._trials.get(number)) is None:
-            known = f"The trials so far are 0 to {len(self._trials) - 1}" if self._trials else "None has started yet"
+        if (trial := self.trials.get(number)) is None:
+            known = f"The trials so far are 0 to {len(self.trials) - 1}" if self.trials else "None has started yet"
             raise OrderRefused(f"there is no trial {number}. {known}")
         if number in self.steering.stopped:
             raise OrderRefused(f"an earlier order has already stopped trial {number}")
@@ -178,7 +190,7 @@ class SteeredSearch(Strategy):
 
     def _count_claimed(self) -> int:
         """Count the run's own trials that have started, or were added and start next."""
-        started = len(self._trials) - len(self.settings.earlier)
+        started = len(self.trials) - len(self.settings.earlier)
         return max(started, max(self.steering.added, default=-1) + 1)
 
     def _replan(self, sampled: int, added: Mapping[int, dict[str, Json]]) -> int:

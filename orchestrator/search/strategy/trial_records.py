@@ -101,6 +101,11 @@ class Trial(Struct, omit_defaults=True):
     repeats: int | None = None
     seed: int | None = None
 
+    @property
+    def measured(self) -> dict[str, float]:
+        """The values that additional objectives can name."""
+        return {SECONDS: self.seconds, **self.others}
+
     def add_details(self, details: TrialDetails) -> None:
         """Record what the objective or an advisor has chosen for this trial."""
         self.config = details.chosen or self.config | details.config
@@ -120,8 +125,11 @@ class Trial(Struct, omit_defaults=True):
         """Return the scores of the additional objectives, or nothing if the trial has no score."""
         if not objectives or self.score == WORST:
             return ()
-        known = {SECONDS: self.seconds, **self.others}
-        return tuple(to_score(known[name], mode) for name, mode in objectives.items())
+        return tuple(to_score(self.measured[name], mode) for name, mode in objectives.items())
+
+    def list_values(self, mode: Mode, objectives: Iterable[str]) -> list[float]:
+        """Return the values of the metric and of the additional objectives. The trial must have a score."""
+        return [to_score(self.score, mode), *(self.measured[name] for name in objectives)]
 
 
 def find_front(trials: Sequence[Trial], objectives: Mapping[str, Mode]) -> dict[int, Scores]:
