@@ -16,9 +16,9 @@ from optuna.distributions import BaseDistribution, CategoricalDistribution, dist
 from ripieno._shared.private_names import get_private
 from ripieno.orchestrator.search.methods.optuna_adapter import to_scalar
 from ripieno.orchestrator.search.trials.objective_pickling import dump_text, load_text
-from ripieno.orchestrator.search.trials.optuna.optuna_trial import name_values
+from ripieno.orchestrator.search.trials.optuna.optuna_trial import ReportingTrial, encode_attribute, name_values
 from ripieno.orchestrator.search.trials.python_values import PythonValues, to_plain
-from ripieno.orchestrator.search.trials.trial_api import UNNAMED, Report, TrialLink, find_link
+from ripieno.orchestrator.search.trials.trial_api import TrialLink, find_link
 
 POLL_S, MAX_POLL_S = 0.005, 1.0  # between them, a trial pauses for a quarter of its wait so far
 
@@ -78,7 +78,7 @@ class _RemoteStudy(optuna.Study):
         _call(self._link, "stop")
 
 
-class RemoteTrial(optuna.Trial):
+class RemoteTrial(ReportingTrial):
     """A trial that asks the study for each value and decision, and also records them in the search's table."""
 
     def __init__(self, link: TrialLink) -> None:
@@ -89,17 +89,11 @@ class RemoteTrial(optuna.Trial):
         self.study = _RemoteStudy(link, study_attributes)
         self.storage = get_private(self.study, "_storage")
 
-    def report(self, value: float, step: int) -> None:
-        is_new = int(step) not in self._cached_frozen_trial.intermediate_values
-        super().report(value, step)
-        if is_new:
-            self._link.deliver(Report({UNNAMED: float(value)}, float(int(step))))
-
     def should_prune(self) -> bool:
         return bool(_call(self._link, "should_prune"))
 
     def set_user_attr(self, key: str, value: Any) -> None:
-        self.storage.set_trial_user_attr(self._trial_id, key, json.loads(json.dumps(to_plain(value), default=repr)))
+        self.storage.set_trial_user_attr(self._trial_id, key, json.loads(encode_attribute(value)))
         self._cached_frozen_trial.user_attrs[key] = value
 
     def _check_distribution(self, name: str, distribution: BaseDistribution) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import pickle
 import warnings
 from collections.abc import Callable, Sequence
@@ -34,7 +33,8 @@ from ripieno.orchestrator.search.trials.optuna.optuna_storage_views import (
     is_bound_to_thread,
     replace_storage,
 )
-from ripieno.orchestrator.search.trials.python_values import to_json_value, to_plain
+from ripieno.orchestrator.search.trials.optuna.optuna_trial import describe_end, encode_attribute
+from ripieno.orchestrator.search.trials.python_values import to_json_value
 
 STATES = {"done": TrialState.COMPLETE, "stopped": TrialState.PRUNED, "failed": TrialState.FAIL}
 WRITES = {"set_trial_intermediate_value": "intermediate_values", "set_trial_user_attr": "user_attrs"}
@@ -338,19 +338,8 @@ def _describe_kind(distribution: BaseDistribution) -> Any:
 
 
 def _describe_ended(trial: FrozenTrial) -> TrialDetails:
-    record = {
-        "state": trial.state.name,
-        "values": trial.values,
-        "intermediate_values": [*trial.intermediate_values.items()],
-        "system_attrs": to_plain(trial.system_attrs),
-    }
-    details = TrialDetails(optuna={"record": json.dumps(record, default=repr)})
-    details.attributes = {
-        str(key): json.dumps(to_plain(value), default=repr) for key, value in trial.user_attrs.items()
-    }
-    if violated := [name for name, value in trial.constraints.items() if value > 0]:
-        details.optuna["violated"] = violated[0]
-    return details
+    attributes = {str(key): encode_attribute(value) for key, value in trial.user_attrs.items()}
+    return TrialDetails(attributes=attributes, optuna=describe_end(trial, [*trial.intermediate_values.items()]))
 
 
 def _get_id(trial: optuna.Trial | FrozenTrial) -> int:

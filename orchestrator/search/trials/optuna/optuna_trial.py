@@ -57,7 +57,40 @@ def name_values(result: Any, objectives: Sequence[str]) -> Any:
     return dict(zip(names, result, strict=True))
 
 
-class LinkedTrial(optuna.Trial):
+def encode_attribute(value: Any) -> str:
+    """Return a user attribute as JSON."""
+    return json.dumps(to_plain(value), default=repr)
+
+
+def describe_end(ended: FrozenTrial, points: Sequence[tuple[int, float]], **others: Any) -> dict[str, str]:
+    """Return `TrialDetails.optuna` for an ended trial. Its record has the intermediate values `points`."""
+    record = {
+        "state": ended.state.name,
+        "values": ended.values,
+        "intermediate_values": points,
+        "system_attrs": to_plain(ended.system_attrs),
+        **others,
+    }
+    described = {"record": json.dumps(record, default=repr)}
+    if violated := [name for name, value in ended.constraints.items() if value > 0]:
+        described["violated"] = violated[0]
+    return described
+
+
+class ReportingTrial(optuna.Trial):
+    """A trial that sends its intermediate values to the search."""
+
+    _link: TrialLink
+    _is_pruned = False  # by the search's own method
+
+    def report(self, value: float, step: int) -> None:
+        is_new = int(step) not in self._cached_frozen_trial.intermediate_values
+        super().report(value, step)
+        if is_new:
+            self._is_pruned |= self._link.deliver(Report({UNNAMED: float(value)}, float(int(step))))
+
+
+class LinkedTrial(ReportingTrial):
     """A trial that samples in this process, and sends what happens to the search.
 
     Args:
@@ -76,7 +109,6 @@ class LinkedTrial(optuna.Trial):
         self._sequence: Mapping[str, Any] = study.get("sequence", {})
         self._has_user_study = user_study is not None
         self._values = PythonValues()
-        self._is_pruned = False
         self._is_finished = False
         self._attribute_chars: dict[str, int] = {}
         self._pickled_choices: dict[str, str] = {}
@@ -107,39 +139,25 @@ class LinkedTrial(optuna.Trial):
         self._is_finished = True
         ended = self.study.tell(self, values, state)
         details = self._local.describe_changes()
-        details.setdefault("optuna", {})["record"] = self._encode_record(ended)
-        if violated := [name for name, value in ended.constraints.items() if value > 0]:
-            details["optuna"]["violated"] = violated[0]
+        described = describe_end(ended, self._select_points(ended), choices=self._pickled_choices)
+        details.setdefault("optuna", {}).update(described)
         self._record(details)
 
-    def _encode_record(self, ended: FrozenTrial) -> str:
+    def _select_points(self, ended: FrozenTrial) -> list[tuple[int, float]]:
         points = list(ended.intermediate_values.items())
         if points and not (self._local.has_pruner or self._has_user_study):
             points = [max(points)]  # TPE ranks pruned trials by their last value
-        record = {
-            "state": ended.state.name,
-            "values": ended.values,
-            "intermediate_values": points[::-1][:: ceil(len(points) / MAX_INTERMEDIATE_VALUES) or 1][::-1],
-            "system_attrs": to_plain(ended.system_attrs),
-            "choices": self._pickled_choices,
-        }
-        return json.dumps(record, default=repr)
+        return points[::-1][:: ceil(len(points) / MAX_INTERMEDIATE_VALUES) or 1][::-1]
 
     @property
     def params(self) -> dict[str, Any]:
         return {name: self._decode(name, value) for name, value in super().params.items()}
 
-    def report(self, value: float, step: int) -> None:
-        is_new = int(step) not in self._cached_frozen_trial.intermediate_values
-        super().report(value, step)
-        if is_new:
-            self._is_pruned |= self._link.deliver(Report({UNNAMED: float(value)}, float(int(step))))
-
     def should_prune(self) -> bool:
         return super().should_prune() if self._local.has_pruner else self._is_pruned
 
     def set_user_attr(self, key: str, value: Any) -> None:
-        text = json.dumps(to_plain(value), default=repr)
+        text = encode_attribute(value)
         self._attribute_chars[key] = len(text)
         if sum(self._attribute_chars.values()) > MAX_ATTRIBUTE_CHARS:
             raise ValueError(f"with {key!r}, the user attributes exceed 1 MiB. Save it in ripieno.get_trial().folder")
