@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +13,7 @@ from ray.tune.utils import flatten_dict
 
 from ripieno.orchestrator.engine.storage.tune_records import TuneExperimentRecord
 from ripieno.orchestrator.search.tune.result_dataframes import build_dataframes
+from ripieno.orchestrator.search.tune.trial_session import read_results
 from ripieno.orchestrator.search.tune.tune_trial import TuneTrial
 
 
@@ -32,12 +31,6 @@ class TrialAnalysis(tune.ExperimentAnalysis):  # type: ignore[misc]
 
 
 def _read_results(trial: TuneTrial) -> list[dict[str, Any]]:
-    """Read a trial's flat results, without one that a crash has cut short."""
+    """Read a trial's flat results."""
     file = Path(trial.path, "result.json")
-    if not file.exists():
-        return [flatten_dict(trial.last_result)]
-    results = []
-    for line in file.read_text(encoding="utf-8").splitlines():
-        with suppress(ValueError):
-            results.append(flatten_dict(json.loads(line)))
-    return results
+    return [*map(flatten_dict, read_results(file) if file.exists() else [trial.last_result])]

@@ -18,7 +18,7 @@ from ray.tune.utils.util import Tee
 
 from ripieno.orchestrator.search.trials.objective_pickling import dump_bytes
 from ripieno.orchestrator.search.trials.trial_api import TrialLink, find_link
-from ripieno.orchestrator.search.trials.tune_session import build_trainable, sessions
+from ripieno.orchestrator.search.trials.tune_session import TuneSession, build_trainable, sessions
 from ripieno.orchestrator.search.tune.messages import END, SAVE, Raised, Start, dump_trial_message, load_message
 from ripieno.orchestrator.search.tune.trial_parameters import TrialParameters
 from ripieno.orchestrator.search.tune.trial_session import TrialEnded, TrialSession
@@ -61,11 +61,11 @@ class TuneObjective:
             session = sessions[link.trial] = TrialSession(link, self.settings, start, cleanup)
             cleanup.callback(sessions.pop, link.trial)
             self._enter_folder(session.trial_dir, cleanup)
-            run = _step_class if isinstance(self.trainable, type) else _call_function
+            run = _step_class if isinstance(self.trainable, type) else call_function
             try:
                 with suppress(TrialEnded):
                     if not start.is_over:
-                        run(self.trainable, session)
+                        run(self.trainable, start.config, session)
             except Exception as error:
                 _send_error(link, error, start)
                 raise
@@ -90,8 +90,9 @@ def _send_error(link: TrialLink, error: Exception, start: Start) -> None:
     link.tell(dump_trial_message(Raised(pickled, "".join(traceback.format_exception(error))), start))
 
 
-def _call_function(function: Any, session: TrialSession) -> None:
-    returned = function(session.start.config)
+def call_function(function: Any, config: Mapping[str, Any], session: TuneSession) -> None:
+    """Call a trainable that is a function, and report what it returns or yields."""
+    returned = function(config)
     for output in returned if isinstance(returned, Generator) else [returned]:
         if isinstance(output, Number):
             session.report({DEFAULT_METRIC: output})
@@ -101,8 +102,8 @@ def _call_function(function: Any, session: TrialSession) -> None:
             session.report(output)
 
 
-def _step_class(kind: Any, session: TrialSession) -> None:
-    trainable = build_trainable(kind, session.start.config, session)
+def _step_class(kind: Any, config: Mapping[str, Any], session: TrialSession) -> None:
+    trainable = build_trainable(kind, config, session)
     try:
         if checkpoint := session.loaded_checkpoint:
             trainable.restore(_TrainingResult(checkpoint, session.start.metrics))

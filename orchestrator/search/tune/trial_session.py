@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import os
 import socket
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
 from datetime import datetime
@@ -35,25 +36,57 @@ class TrialEnded(BaseException):
     """Raised by `report` in a trial that is stopped or paused."""
 
 
-class TrialSession(TuneSession):
-    """The session of a trial.
+class TunerSession(TuneSession):
+    """The part of a Tuner's trial that is the same in the experiments of all releases.
 
     Args:
-        cleanup: Exits when the trial ends.
+        optimized: The metrics that the search optimizes; empty if it has none.
 
     Attributes:
         numbers: The latest value of each metric that the search gets.
     """
 
-    def __init__(self, link: TrialLink, settings: TrialSettings, start: Start, cleanup: ExitStack) -> None:
+    def __init__(self, link: TrialLink, optimized: Sequence[str]) -> None:
         super().__init__(link)
+        self.numbers: dict[str, float] = {}
+        self._optimized = optimized or [TRAINING_ITERATION]
+
+    def report(self, metrics: Mapping[str, Any], checkpoint: Any = None) -> None:
+        """Take a function's result, and raise TrialEnded or TrialStopped if it is the attempt's last."""
+        if not isinstance(metrics, Mapping):
+            raise TypeError(f"tune.report got {metrics!r:.80}, but needs a dict. Pass {{'name': value}}")
+        if checkpoint is not None and not hasattr(checkpoint, "to_directory"):
+            raise TypeError(f"the checkpoint is {checkpoint!r:.80}. Pass tune.Checkpoint.from_directory(folder)")
+        if self._take_result(metrics, checkpoint):
+            raise TrialEnded
+
+    def _take_result(self, metrics: Mapping[str, Any], checkpoint: Any) -> bool:
+        """Pass a result on, and return True if it is the attempt's last."""
+        raise NotImplementedError
+
+    def _take_numbers(self, metrics: Mapping[str, Any], flat: Mapping[str, Any]) -> dict[str, float]:
+        """Return a flat result's values of these metrics and the optimized ones, and add them to `numbers`."""
+        numbers = {}
+        for name in (*self._optimized, *flatten_dict(dict(metrics))):
+            value = flat.get(name)
+            has_room = name in self._optimized or name in self.numbers or len(self.numbers) < MAX_METRICS
+            if isinstance(value, Real) and has_room:
+                numbers[str(name)] = self.numbers[str(name)] = float(value)
+            elif name in self._optimized and value is not None:
+                raise ValueError(f"the metric {name} is {value!r:.80}, but must be a number")
+        return numbers
+
+
+class TrialSession(TunerSession):
+    """The session of a trial. `cleanup` exits when the trial ends."""
+
+    def __init__(self, link: TrialLink, settings: TrialSettings, start: Start, cleanup: ExitStack) -> None:
+        super().__init__(link, settings.metrics)
         self.start = start
         self.trial_id = start.trial_id
         self.trial_name = start.name
         self.experiment_name = settings.name
         self.trial_resources = settings.resources
-        self.numbers: dict[str, float] = {}
-        self._optimized = settings.metrics or [TRAINING_ITERATION]
         self._cleanup = cleanup
         self._is_shared = Path(start.folder).is_dir()
         self._checkpoint = str(link.restore() or start.checkpoint)
@@ -64,7 +97,7 @@ class TrialSession(TuneSession):
         self._last = dict(start.metrics)
         self._queue: Any = None
         self._first_config = _copy_plain(start.config)
-        self._take_numbers({})
+        self._take_numbers({}, flatten_dict(self._last))
 
     @property
     def trial_dir(self) -> str:
@@ -76,19 +109,13 @@ class TrialSession(TuneSession):
             raise FileNotFoundError(f"the checkpoint {self._checkpoint} is not on this host. Use a shared storage_path")
         return tune.Checkpoint.from_directory(self._checkpoint) if self._checkpoint else None
 
-    def report(self, metrics: Mapping[str, Any], checkpoint: Any = None) -> None:
-        """Send a function's result, and raise TrialEnded or TrialStopped if it is the attempt's last."""
-        if not isinstance(metrics, Mapping):
-            raise TypeError(f"tune.report got {metrics!r:.80}, but needs a dict. Pass {{'name': value}}")
-        if checkpoint is not None and not hasattr(checkpoint, "to_directory"):
-            raise TypeError(f"the checkpoint is {checkpoint!r:.80}. Pass tune.Checkpoint.from_directory(folder)")
-        if self.send_result(metrics, checkpoint) == END:
-            raise TrialEnded
+    def _take_result(self, metrics: Mapping[str, Any], checkpoint: Any) -> bool:
+        return self.send_result(metrics, checkpoint) == END
 
     def send_result(self, metrics: Mapping[str, Any], checkpoint: Any = None) -> str:
         """Send a result, and return the advisor's reply."""
         result = self._last = self._complete_result(metrics)
-        self._link.deliver(Report(self._take_numbers(metrics), float(result[TRAINING_ITERATION])))
+        self._link.deliver(Report(self._take_numbers(metrics, flatten_dict(result)), float(result[TRAINING_ITERATION])))
         saved = None
         if checkpoint is not None:
             with self._write_checkpoint() as (folder, saved):
@@ -136,7 +163,7 @@ class TrialSession(TuneSession):
         for unit in ("timesteps", "episodes"):
             if (count := metrics.get(f"{unit}_this_iter")) is not None:
                 result[f"{unit}_total"] = self._last.get(f"{unit}_total", 0) + count
-        result |= {name: _unwrap_scalars(value) for name, value in metrics.items() if name != "config"}
+        result |= {name: unwrap_scalars(value) for name, value in metrics.items() if name != "config"}
         return result | {
             "checkpoint_dir_name": None,
             "trial_id": self.trial_id,
@@ -149,19 +176,6 @@ class TrialSession(TuneSession):
             "pid": os.getpid(),
             "hostname": socket.gethostname(),
         }
-
-    def _take_numbers(self, metrics: Mapping[str, Any]) -> dict[str, float]:
-        """Return the last result's values of these metrics and the optimized ones, and add them to `numbers`."""
-        flat = flatten_dict(self._last)
-        numbers = {}
-        for name in (*self._optimized, *flatten_dict(dict(metrics))):
-            value = flat.get(name)
-            has_room = name in self._optimized or name in self.numbers or len(self.numbers) < MAX_METRICS
-            if isinstance(value, Real) and has_room:
-                numbers[str(name)] = self.numbers[str(name)] = float(value)
-            elif name in self._optimized and value is not None:
-                raise ValueError(f"the metric {name} is {value!r:.80}, but must be a number")
-        return numbers
 
     def _get_or_create_inter_actor_queue(self) -> Any:
         """Return the queue through which Ray Train's `TuneReportCallback` reports."""
@@ -181,6 +195,15 @@ class TrialSession(TuneSession):
                 self.send_result(metrics)
 
 
+def read_results(file: Path) -> list[dict[str, Any]]:
+    """Read a trial's results, without one that a crash has cut short."""
+    results = []
+    for line in file.read_text(encoding="utf-8").splitlines() if file.exists() else ():
+        with suppress(ValueError):
+            results.append(json.loads(line))
+    return results
+
+
 def _copy_plain(config: Mapping[str, Any]) -> dict[str, Any]:
     """Copy the numbers, strings and short lists of them in a configuration."""
 
@@ -196,7 +219,7 @@ def _copy_plain(config: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _unwrap_scalars(value: Any) -> Any:
+def unwrap_scalars(value: Any) -> Any:
     if type(value) is dict:
-        return {name: _unwrap_scalars(item) for name, item in value.items()}
+        return {name: unwrap_scalars(item) for name, item in value.items()}
     return value.item() if getattr(value, "shape", None) == () and hasattr(value, "item") else value

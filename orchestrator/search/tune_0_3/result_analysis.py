@@ -20,6 +20,7 @@ from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.tune_records import format_trial_id
 from ripieno.orchestrator.search.trials.objective_pickling import load_text
 from ripieno.orchestrator.search.tune.result_dataframes import build_dataframes
+from ripieno.orchestrator.search.tune.trial_session import read_results
 from ripieno.orchestrator.search.tune_0_3.experiment import (
     CHECKPOINT_NAME,
     ERROR,
@@ -28,7 +29,7 @@ from ripieno.orchestrator.search.tune_0_3.experiment import (
     USER_FILES,
     Experiment,
 )
-from ripieno.orchestrator.search.tune_0_3.trial_session import rank_checkpoints, read_results
+from ripieno.orchestrator.search.tune_0_3.trial_session import rank_checkpoints
 
 
 class EndedTrial:

@@ -6,17 +6,16 @@ import json
 import os
 import random
 import traceback
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import chdir, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from itertools import count
-from numbers import Number
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
 from ray import tune
-from ray.tune.result import DEFAULT_METRIC, SHOULD_CHECKPOINT
+from ray.tune.result import SHOULD_CHECKPOINT
 from ray.tune.schedulers.pbt import _explore
 from ray.tune.search.variant_generator import generate_variants
 
@@ -24,8 +23,10 @@ from ripieno._shared.private_names import get_private, set_private
 from ripieno.orchestrator.search.trials.objective_pickling import dump_text
 from ripieno.orchestrator.search.trials.trial_api import TrialLink, TrialStopped, find_link
 from ripieno.orchestrator.search.trials.tune_session import build_trainable, sessions
+from ripieno.orchestrator.search.tune.trial_objective import call_function
+from ripieno.orchestrator.search.tune.trial_session import TrialEnded
 from ripieno.orchestrator.search.tune_0_3.experiment import ERROR, ITERATION, TIME_TOTAL, Experiment, Values
-from ripieno.orchestrator.search.tune_0_3.trial_session import Progress, TrialEnded, TrialSession, read_progress
+from ripieno.orchestrator.search.tune_0_3.trial_session import Progress, TrialSession, read_progress
 
 MAX_ERROR_CHARS = 1 << 16
 
@@ -106,11 +107,14 @@ def _draw_anew() -> Iterator[None]:
 
 
 def _run_with_retries(session: TrialSession, link: TrialLink) -> None:
-    run = _step_class if isinstance(session.experiment.trainable, type) else _call_function
+    trainable = session.experiment.trainable
     for failures in count():
         try:
             with suppress(TrialEnded):
-                run(session)
+                if isinstance(trainable, type):
+                    _step_class(session)
+                else:
+                    call_function(trainable, session.build_config(), session)
             return
         except Exception as error:
             if failures >= session.experiment.max_failures:
@@ -124,17 +128,6 @@ def _record_error(link: TrialLink, error: Exception) -> None:
     with suppress(Exception):  # an exception may hold anything
         if len(text := dump_text((error, traceback.format_exc()))) <= MAX_ERROR_CHARS:
             link.record({"attributes": {ERROR: json.dumps(text)}})
-
-
-def _call_function(session: TrialSession) -> None:
-    returned = session.experiment.trainable(session.build_config())
-    for output in returned if isinstance(returned, Generator) else [returned]:
-        if isinstance(output, Number):
-            session.report({DEFAULT_METRIC: output})
-        elif output is not None and not isinstance(output, Mapping):
-            raise ValueError(f"the trainable's result is {output!r:.80}, but must be a number or a dict")
-        elif output:
-            session.report(output)
 
 
 def _step_class(session: TrialSession) -> None:

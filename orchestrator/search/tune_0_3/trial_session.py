@@ -23,7 +23,7 @@ from ray.tune.utils import flatten_dict
 from ripieno.orchestrator.search.trials.objective_pickling import dump_bytes, dump_text
 from ripieno.orchestrator.search.trials.python_values import to_json_value, to_plain
 from ripieno.orchestrator.search.trials.trial_api import Report, TrialLink
-from ripieno.orchestrator.search.trials.tune_session import TuneSession
+from ripieno.orchestrator.search.tune.trial_session import TunerSession, read_results, unwrap_scalars
 from ripieno.orchestrator.search.tune_0_3.experiment import (
     CHECKPOINT_NAME,
     ITERATION,
@@ -37,11 +37,6 @@ from ripieno.orchestrator.search.tune_0_3.experiment import (
 
 PROGRESS_FILE = "progress.pkl"
 MAX_RESULT_CHARS = 1 << 20
-MAX_METRICS = 100  # of a result, that the search's own table gets beside those that it optimizes
-
-
-class TrialEnded(BaseException):
-    """Raised by `report` in a trial that has reached a stopping condition, or that its scheduler has stopped."""
 
 
 class Progress(NamedTuple):
@@ -60,21 +55,19 @@ def read_progress(folder: Path) -> Progress:
     return progress
 
 
-class TrialSession(TuneSession):
+class TrialSession(TunerSession):
     """The session of a trial.
 
     Attributes:
-        numbers: The latest value of each metric that the search gets.
         is_pruned: The scheduler has stopped a trial of `OptunaSearch`.
     """
 
     def __init__(self, link: TrialLink, experiment: Experiment, start: Progress, restored: Path | None) -> None:
-        super().__init__(link)
+        super().__init__(link, experiment.metrics)
         self.experiment = experiment
         self.experiment_name = experiment.name
         self.trial_name = f"{getattr(experiment.trainable, '__name__', 'trainable')}_{self.trial_id}"
         self.trial_resources = experiment.resources
-        self.numbers: dict[str, float] = {}
         self.is_pruned = False
         self.progress = self._saved_progress = start
         self._checkpoint = restored / USER_FILES if restored else None
@@ -108,12 +101,7 @@ class TrialSession(TuneSession):
         """Go back to the last checkpoint, for another attempt after a failure."""
         self.progress = self._saved_progress
 
-    def report(self, metrics: Mapping[str, Any], checkpoint: Any = None) -> None:
-        """Record a result, and raise TrialEnded or TrialStopped if it is the trial's last."""
-        if not isinstance(metrics, Mapping):
-            raise TypeError(f"tune.report got {metrics!r:.80}, but needs a dict. Pass {{'name': value}}")
-        if checkpoint is not None and not hasattr(checkpoint, "to_directory"):
-            raise TypeError(f"the checkpoint is {checkpoint!r:.80}. Pass tune.Checkpoint.from_directory(folder)")
+    def _take_result(self, metrics: Mapping[str, Any], checkpoint: Any) -> bool:
         result = self._complete_result(metrics)
         flat = flatten_dict(result)
         result["done"] = self._should_stop(result, flat)
@@ -124,8 +112,7 @@ class TrialSession(TuneSession):
             self._record_result(is_last=result["done"])
             self.is_pruned = self._link.deliver(reported._replace(checkpoint=staged))
         self._reported_s = time.monotonic()
-        if result["done"] or self.is_pruned:
-            raise TrialEnded
+        return bool(result["done"] or self.is_pruned)
 
     def add_last_checkpoint(self, checkpoint: Any) -> None:
         """Attach a checkpoint to the last result of a trial that has ended."""
@@ -163,18 +150,8 @@ class TrialSession(TuneSession):
 
     def _convert_result(self, metrics: Mapping[str, Any], flat: Mapping[str, Any]) -> Report:
         """Return the numbers and the step of a result, as the search gets them."""
-        optimized = self.experiment.metrics or [ITERATION]
         schedule = self.experiment.schedule
-        numbers = {}
-        for name in (*optimized, *flatten_dict(dict(metrics))):
-            value = flat.get(name)
-            value = value.item() if getattr(value, "shape", None) == () else value  # type: ignore[union-attr]
-            if isinstance(value, Real) and (
-                name in optimized or name in self.numbers or len(self.numbers) < MAX_METRICS
-            ):
-                numbers[str(name)] = self.numbers[str(name)] = float(value)
-            elif name in optimized and value is not None:
-                raise ValueError(f"the metric {name} is {value!r:.80}, but must be a number")
+        numbers = self._take_numbers(metrics, unwrap_scalars(dict(flat)))
         if schedule.time_attr in flat:
             self.progress = self.progress._replace(step=min(float(flat[schedule.time_attr]), schedule.last))
         else:
@@ -239,14 +216,3 @@ def rank_checkpoints(results: list[dict[str, Any]], config: Any) -> list[dict[st
         return -inf if score is None or isnan(score) else sign * float(score), result[CHECKPOINT_NAME]
 
     return sorted(results, key=rank)
-
-
-def read_results(file: Path) -> list[dict[str, Any]]:
-    """Read a trial's results, without one that a crash has cut short."""
-    results = []
-    for line in file.read_text(encoding="utf-8").splitlines() if file.exists() else ():
-        try:
-            results.append(json.loads(line))
-        except ValueError:
-            continue
-    return results
