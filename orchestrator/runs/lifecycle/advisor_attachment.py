@@ -6,7 +6,7 @@ import pickle
 import signal
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from threading import current_thread, main_thread
@@ -18,7 +18,6 @@ from ripieno.orchestrator.engine.core.engine_interfaces import Pool, Strategy
 from ripieno.orchestrator.engine.core.event_and_action_types import GIVEN, Ref
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import PICKLE
 from ripieno.orchestrator.engine.journal.records import Kept
-from ripieno.orchestrator.engine.journal.snapshots import Snapshots
 from ripieno.orchestrator.engine.storage.file_store import Storage
 from ripieno.orchestrator.engine.storage.run_folder import locate_part
 from ripieno.orchestrator.engine.tensor_store.persistent_store import PersistedValues
@@ -26,7 +25,7 @@ from ripieno.orchestrator.engine.tensor_store.saved_checkpoints import copy_save
 from ripieno.orchestrator.errors import BadInput, RunFailed
 from ripieno.orchestrator.runs.lifecycle.garbage_collection import collect_rarely
 from ripieno.orchestrator.runs.lifecycle.run_storage_handles import OpenRun
-from ripieno.orchestrator.runs.replay.journal_replay import build_replay_core, restore
+from ripieno.orchestrator.runs.replay.journal_replay import restore_stored_core
 from ripieno.orchestrator.runs.replay.stored_run_reader import read_replayable
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 from ripieno.orchestrator.search.methods.advisor_interface import AdvisedRun, Advisor
@@ -90,11 +89,8 @@ def read_given_bytes(folder: Path, name: str) -> bytes:
 
 def restore_advisor(advisor: Advisor, folder: Path) -> None:
     """Bring an unused advisor to the end of a stored run's journal, without running anything."""
-    run = read_replayable(folder)
-    core = build_replay_core(run.spec, run.files)
-    point = next(Snapshots(run.files.snapshots).points(run.journal))
-    with keep_missed_calls(), suppress(RunFailed):
-        restore(core, run.journal.records(point.since), point, run.started.code)
+    with keep_missed_calls():
+        core = restore_stored_core(read_replayable(folder))
     assert isinstance(core.strategy, AdvisedTrials)
     core.strategy.restore_advisor(advisor, str(folder.absolute()))
 

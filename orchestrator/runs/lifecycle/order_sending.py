@@ -5,19 +5,16 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
 
-from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.event_and_action_types import Answer, Order
-from ripieno.orchestrator.engine.journal.snapshots import Snapshots
 from ripieno.orchestrator.engine.storage.order_files import create_order, read_answer, read_orders, write_order
 from ripieno.orchestrator.engine.storage.run_lookup import find_run_anywhere
-from ripieno.orchestrator.errors import OrderRefused, RunFailed
-from ripieno.orchestrator.runs.replay.journal_replay import build_replay_core, restore
+from ripieno.orchestrator.errors import OrderRefused
+from ripieno.orchestrator.runs.replay.journal_replay import restore_stored_core
 from ripieno.orchestrator.runs.replay.run_status import has_engine
 from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, list_stage_folders, read_replayable
 from ripieno.orchestrator.spec.search_section import MAX_TRIALS
@@ -100,17 +97,9 @@ def _find_search(folder: Path) -> RecordedRun:
     raise OrderRefused(f"{folder.name} has started no search, and only a search can be steered.")
 
 
-def _read_core(run: RecordedRun) -> Core:
-    core = build_replay_core(run.spec, run.files)
-    point = next(Snapshots(run.files.snapshots).points(run.journal))
-    with suppress(RunFailed):
-        restore(core, run.journal.records(point.since), point, run.started.code)
-    return core
-
-
 def _predict_answer(run: RecordedRun, order: Order) -> Answer:
     """Try the order on a copy of the run's state, so that a search without an engine can refuse it too."""
-    core = _read_core(run)
+    core = restore_stored_core(run)
     if core.finished:
         return Answer(False, FINISHED)
     for earlier in read_orders(run.files, core.state.answers):
@@ -124,7 +113,7 @@ def _await_answer(run: RecordedRun, order: Order) -> Answer | None:
         if answer := read_answer(run.files, order.id):
             return answer
         time.sleep(POLL_S)
-    core = _read_core(run)
+    core = restore_stored_core(run)
     return core.state.answers.get(order.id, Answer(False, FINISHED) if core.finished else None)
 
 

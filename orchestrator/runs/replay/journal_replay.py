@@ -19,7 +19,7 @@ from ripieno.orchestrator.engine.core.event_and_action_types import (
 from ripieno.orchestrator.engine.journal.code_version import CodeVersion, get_code_version
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Ended, Kept, Record, Resumed, Snapshot, Started
-from ripieno.orchestrator.engine.journal.snapshots import RestorePoint, Snapshots, from_json
+from ripieno.orchestrator.engine.journal.snapshots import RUN_START, RestorePoint, Snapshots, from_json
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import iter_unfinished_work
 from ripieno.orchestrator.errors import DecisionMismatch, JournalDamaged, RunFailed
@@ -30,7 +30,7 @@ from ripieno.orchestrator.runs.compat.unjournaled_choices import (
     record_missing_choices,
 )
 from ripieno.orchestrator.runs.replay.lost_tensor_recomputation import Lineage
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_replayable
+from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, read_replayable
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.spec import Spec
 
@@ -143,6 +143,15 @@ def restore(
         for observer in observers:
             observer.observe(batch, actions)
     return lineage
+
+
+def restore_stored_core(run: RecordedRun) -> Core:
+    """Return a stored run's core at the end of its journal, or just before its failure."""
+    core = build_replay_core(run.spec, run.files)
+    point = next(Snapshots(run.files.snapshots).points(run.journal)) if run.files.snapshots.is_dir() else RUN_START
+    with suppress(RunFailed):
+        restore(core, run.journal.records(point.since), point, run.started.code)
+    return core
 
 
 def replay_metric_rows(
