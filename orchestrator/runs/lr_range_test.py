@@ -46,13 +46,6 @@ BARS = " ▁▂▃▄▅▆▇█"
 class RangeTestUnsupported(BadInput):
     """The spec does not support a range test."""
 
-    def __init__(self, reason: str) -> None:
-        super().__init__(reason)
-        self.reason = reason
-
-    def __str__(self) -> str:
-        return self.reason
-
 
 class CurveRecorder:
     """Observer that records the loss curve and stops the run once the curve is complete."""

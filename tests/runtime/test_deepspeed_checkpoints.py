@@ -13,8 +13,8 @@ import torch
 from ripieno.orchestrator.runtime.models.model_reference_resolution import (
     SourceMissing,
     find_model_file,
-    load_model_tensors,
 )
+from tests.support.model_files import load_model_tensors
 
 pytestmark = pytest.mark.integration
 

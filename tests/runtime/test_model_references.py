@@ -17,10 +17,10 @@ from ripieno.orchestrator.runtime.models.model_reference_resolution import (
     SourceMissing,
     find_model_file,
     find_models,
-    load_model_tensors,
 )
 from ripieno.orchestrator.runtime.summary.model_hash_verification import hash_model_files
 from ripieno.trainers.weights.model_description import ARGUMENTS, TASK
+from tests.support.model_files import load_model_tensors
 
 pytestmark = pytest.mark.integration
 

@@ -25,7 +25,6 @@ from ripieno.orchestrator.runs.verb_registry import FinishedRun, get_verb
 from ripieno.orchestrator.runtime.models.model_reference_resolution import (
     SourceMissing,
     find_models,
-    load_model_tensors,
 )
 from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
@@ -34,6 +33,7 @@ from ripieno.trainers import Split
 from ripieno.trainers.weights.model_description import read_model_arguments
 from tests.support.digits_runs import StopAfter, make_virtual_opener
 from tests.support.digits_task import Digits
+from tests.support.model_files import load_model_tensors
 from tests.support.soak_marks import soak_only
 
 pytestmark = pytest.mark.integration

@@ -23,14 +23,7 @@ class Refusal(RipienoError):
 
 
 class CannotJoin(BadInput):
-    """The site's configuration is invalid. `reason` has one problem and its fix per line."""
-
-    def __init__(self, reason: str) -> None:
-        super().__init__(reason)
-        self.reason = reason
-
-    def __str__(self) -> str:
-        return self.reason
+    """The site's configuration is invalid. The message has one problem and its fix per line."""
 
 
 class SiteRejected(RipienoError):

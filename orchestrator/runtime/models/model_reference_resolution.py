@@ -31,7 +31,7 @@ from ripieno.orchestrator.runtime.models.trial_checkpoints import SO_FAR_FIX, fi
 from ripieno.orchestrator.runtime.models.trial_labels import mark_labels, read_options
 from ripieno.orchestrator.runtime.summary.model_hash_verification import ModelFileChanged, verify_model_file
 from ripieno.orchestrator.spec.stored_spec_loading import read_stored
-from ripieno.trainers import Tensors, TrainersError
+from ripieno.trainers import TrainersError
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.merging import Source, open_source
 from ripieno.trainers.merging.errors import SourceInvalid
@@ -186,12 +186,6 @@ def extract_checkpoint(name: str, checkpoint: Path, weights_in: str | None, *, f
 def find_model_file(source: str, state: Path, tracking_uri: str = "", registry_uri: str | None = None) -> Path:
     """Return the path of the referenced model, or of a search's best. Raises SourceMissing."""
     return find_models(source, state, tracking_uri, registry_uri)[0].path
-
-
-def load_model_tensors(path: Path) -> Tensors:
-    """Load all tensors of a file or a folder of shards. Raises SourceInvalid."""
-    source = open_source(str(path), path)
-    return {name: source.tensor(name) for name in source.headers}
 
 
 def download_search(source: str, tracking_uri: str) -> RunFolder:
