@@ -14,7 +14,7 @@ from ripieno._shared.lazy_exports import import_export
 if TYPE_CHECKING:
     from ripieno.orchestrator.controller.scheduling import Gpus, Job, Policy, State
     from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
-    from ripieno.orchestrator.engine.core.event_and_action_types import Arrivals, Decision, Evidence, Retry, RoundTrip
+    from ripieno.orchestrator.engine.core.messages import Arrivals, Decision, Evidence, Retry, RoundTrip
     from ripieno.orchestrator.engine.spaces.search_space import Space
     from ripieno.orchestrator.search.methods.searcher_interface import Checkpoint, Scope, Searcher, Segment, TrialRecord
     from ripieno.orchestrator.search.methods.searchers.random import RandomSearch
@@ -45,11 +45,11 @@ if TYPE_CHECKING:
 
 _EXPORTS = {
     "Quorum": "ripieno.orchestrator.engine.core.engine_interfaces",
-    "Arrivals": "ripieno.orchestrator.engine.core.event_and_action_types",
-    "Decision": "ripieno.orchestrator.engine.core.event_and_action_types",
-    "Evidence": "ripieno.orchestrator.engine.core.event_and_action_types",
-    "Retry": "ripieno.orchestrator.engine.core.event_and_action_types",
-    "RoundTrip": "ripieno.orchestrator.engine.core.event_and_action_types",
+    "Arrivals": "ripieno.orchestrator.engine.core.messages",
+    "Decision": "ripieno.orchestrator.engine.core.messages",
+    "Evidence": "ripieno.orchestrator.engine.core.messages",
+    "Retry": "ripieno.orchestrator.engine.core.messages",
+    "RoundTrip": "ripieno.orchestrator.engine.core.messages",
     "Need": "ripieno.orchestrator.train.backup_workers",
     "Gpus": "ripieno.orchestrator.controller.scheduling",
     "Job": "ripieno.orchestrator.controller.scheduling",

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from ripieno._shared.lazy_exports import import_export
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.engine.core.event_and_action_types import Json
+    from ripieno.orchestrator.engine.core.messages import Json
     from ripieno.orchestrator.engine.spaces.search_space import Config, Domain, Parameter
     from ripieno.orchestrator.runs.simulation.cluster_assumptions import Assumptions
     from ripieno.orchestrator.search.trials.trial_api import Metrics
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from ripieno.trainers.tensors.safetensors_encoding import Tensors
 
 _EXPORTS = {
-    "Json": "ripieno.orchestrator.engine.core.event_and_action_types",
+    "Json": "ripieno.orchestrator.engine.core.messages",
     "Metrics": "ripieno.orchestrator.search.trials.trial_api",
     "Config": "ripieno.orchestrator.engine.spaces.search_space",
     "Domain": "ripieno.orchestrator.engine.spaces.search_space",

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from benchmarks.harness import Report
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start

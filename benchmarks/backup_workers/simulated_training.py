@@ -13,7 +13,7 @@ import numpy as np
 
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref, Work
+from ripieno.orchestrator.engine.core.messages import Ref, Work
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool

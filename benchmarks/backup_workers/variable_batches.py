@@ -16,7 +16,7 @@ from unittest.mock import patch
 from benchmarks.backup_workers import variable_batch_tasks as tasks
 from benchmarks.harness import Report
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, ClosedRound, EventBatch
+from ripieno.orchestrator.engine.core.messages import Actions, ClosedRound, EventBatch
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runtime.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.runtime.workers.ray_prestart import WORKER_MODULES, build_base_environment

@@ -17,7 +17,7 @@ from typing import Any
 from benchmarks.gangs.settings import BATCH, CLIP_NORM
 from benchmarks.harness import Report
 from ripieno import run
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch
+from ripieno.orchestrator.engine.core.messages import EventBatch
 from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 

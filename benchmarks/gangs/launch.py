@@ -16,7 +16,7 @@ from typing import NamedTuple
 from benchmarks.gangs.settings import ANSWERS, BATCH, CLIP_NORM, LEARNING_RATE, LOCAL_STEPS, PROCESSES
 from examples.gpt.task import Bytes
 from ripieno import Split
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Result
+from ripieno.orchestrator.engine.core.messages import EventBatch, Result
 from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 
 ROOT = Path(__file__).parents[2]

@@ -27,7 +27,7 @@ from benchmarks.method_accuracy.hyperparameter_grid import (
 )
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import WorkResult
+from ripieno.orchestrator.engine.core.messages import WorkResult
 from ripieno.orchestrator.engine.spaces.search_space import Config
 from ripieno.orchestrator.engine.spaces.space_discretization import build_config, discretize
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TextIO
 
 from ripieno.orchestrator.cli.foreground_run import run_in_foreground
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch, Joined, Left
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch, Joined, Left
 from ripieno.orchestrator.runs.lifecycle.start_and_resume import Runner, launch_run
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.preflight.check_cluster_capacity import make_capacity_check

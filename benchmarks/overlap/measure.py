@@ -16,7 +16,7 @@ from typing import Any
 
 from benchmarks.harness import Report
 from benchmarks.overlap.slow_links import HOST, SlowLinkLauncher
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
 from ripieno.orchestrator.engine.worker_pools.latency_models import Latency
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start

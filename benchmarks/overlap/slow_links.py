@@ -11,7 +11,7 @@ from threading import Thread
 
 from ripieno.cluster.launchers import Member
 from ripieno.cluster.launchers.launcher_interface import Watcher
-from ripieno.orchestrator.engine.core.event_and_action_types import WORKER
+from ripieno.orchestrator.engine.core.messages import WORKER
 from ripieno.orchestrator.runtime.workers.worker_main_loop import WorkerSettings
 from ripieno.testing.local_launcher import LocalProcesses
 

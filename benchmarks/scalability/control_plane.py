@@ -23,16 +23,7 @@ from benchmarks.harness import Report
 from benchmarks.scalability import stub_workers
 from benchmarks.scalability.member_loop import measure_member_s
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    LEASE,
-    STEPS,
-    TERMS,
-    Actions,
-    EventBatch,
-    Ref,
-    Result,
-    Work,
-)
+from ripieno.orchestrator.engine.core.messages import LEASE, STEPS, TERMS, Actions, EventBatch, Ref, Result, Work
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency

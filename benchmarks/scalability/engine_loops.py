@@ -11,7 +11,7 @@ from benchmarks.scalability.loop_interface import Loop, Run
 from ripieno.orchestrator.engine.components import SEARCHERS, make_quorum
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Json, Ref, Work
+from ripieno.orchestrator.engine.core.messages import EventBatch, Json, Ref, Work
 from ripieno.orchestrator.engine.journal.records import Snapshot
 from ripieno.orchestrator.engine.spaces.search_space import Float, Parameter, Space
 from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings

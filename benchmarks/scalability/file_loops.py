@@ -8,7 +8,7 @@ from pathlib import Path
 import torch
 
 from benchmarks.scalability.loop_interface import Loop, Run
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Ref, Result, Row
+from ripieno.orchestrator.engine.core.messages import EventBatch, Ref, Result, Row
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.federate.results.tables import draw_histogram, write_partition, write_rounds

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from benchmarks.scalability.stub_workers import STEP_S, invent_metrics
 from ripieno._shared import behaviors
 from ripieno._shared.ballots import Ballot
-from ripieno.orchestrator.engine.core.event_and_action_types import LEASE, TERMS, Work
+from ripieno.orchestrator.engine.core.messages import LEASE, TERMS, Work
 from ripieno.orchestrator.runtime.strategy.batch_assignment import Blocks
 from ripieno.orchestrator.train.strategy import Collective, SyncTrainingSettings
 from ripieno.orchestrator.train.strategy.lease_messages import Terms, encode_message

@@ -15,13 +15,7 @@ import msgspec
 from ripieno._shared.ballots import Gradient
 from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.cluster.worker_connections.grpc_settings import PROTOCOL, SERVER_NAME, read_host_token
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    FASTEST,
-    GRADIENTS_DONE,
-    LEASE,
-    STEPS,
-    TERMS,
-)
+from ripieno.orchestrator.engine.core.messages import FASTEST, GRADIENTS_DONE, LEASE, STEPS, TERMS
 from ripieno.orchestrator.runs.simulation.virtual_votes import VirtualVotes
 from ripieno.orchestrator.train.strategy.lease_messages import decode_terms, encode_message
 from ripieno.orchestrator.train.strategy.lease_steps import GroupHistory, LeaseSteps

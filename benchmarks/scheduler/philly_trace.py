@@ -12,12 +12,7 @@ from benchmarks.harness import Report
 from ripieno.orchestrator.controller.scheduling import POLICIES
 from ripieno.orchestrator.controller.simulator.job_trace_csv import read_trace
 from ripieno.orchestrator.controller.simulator.simulated_cluster import CYCLE_S
-from ripieno.orchestrator.controller.simulator.trace_simulation import (
-    START_S,
-    Arrival,
-    TraceResult,
-    simulate_trace,
-)
+from ripieno.orchestrator.controller.simulator.trace_simulation import START_S, Arrival, TraceResult, simulate_trace
 
 NODES, GPUS = 1250, 8
 FAILURE_H = 7.9

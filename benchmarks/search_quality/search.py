@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 import torch
 
 from benchmarks.search_quality.spaces import BATCH, OPTIMIZER, SAMPLES, Problem
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref, Work
+from ripieno.orchestrator.engine.core.messages import Ref, Work
 from ripieno.orchestrator.engine.spaces.search_space import Config
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop

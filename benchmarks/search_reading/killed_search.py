@@ -8,7 +8,7 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch, Ref, Work
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch, Ref, Work
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import ENDED, METRIC, POINT, SECONDS
 from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start

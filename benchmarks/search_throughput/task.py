@@ -10,7 +10,7 @@ from torch.utils.data import TensorDataset
 
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections import WorkerSession
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref, Work
+from ripieno.orchestrator.engine.core.messages import Ref, Work
 from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute
 from ripieno.orchestrator.runtime.workers.worker_main_loop import WorkerSettings, prepare, work_for_engine
 from ripieno.trainers import Split, Task

@@ -14,7 +14,7 @@ from benchmarks.step_overhead.task import BATCH_SIZE, OPTIMIZER, SAMPLES, SEED, 
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.engine.core.engine_interfaces import Pool
-from ripieno.orchestrator.engine.core.event_and_action_types import TERMS, Actions, Assignment, EventBatch, Joined
+from ripieno.orchestrator.engine.core.messages import TERMS, Actions, Assignment, EventBatch, Joined
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome

@@ -20,7 +20,7 @@ from ripieno import Split, Task
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.launchers import Member
 from ripieno.cluster.worker_connections import SessionCredentials
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, ClosedRound, EventBatch
+from ripieno.orchestrator.engine.core.messages import Actions, ClosedRound, EventBatch
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runtime.workers.worker_launch import describe_members, open_remote_pool

@@ -15,7 +15,7 @@ from benchmarks.stragglers.cases import CASES, MICRO_BATCH_S, RANKS, WARM_UP_STE
 from benchmarks.stragglers.sleeping_ranks import WIDTH, SleepingLayer
 from ripieno import Split, Task
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runtime.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.runtime.workers.ray_prestart import WORKER_MODULES, build_base_environment

@@ -16,12 +16,7 @@ from ripieno.cluster.launchers.node_liveness import get_node_host
 from ripieno.cluster.launchers.ray_connection import connect_to_ray
 from ripieno.cluster.launchers.ray_jobs_client import RayJobs
 from ripieno.cluster.launchers.ray_launcher import READY_S, RayLauncher
-from ripieno.cluster.launchers.ray_queries import (
-    get_dashboard_address,
-    has_other_hosts,
-    list_nodes,
-    read_cluster,
-)
+from ripieno.cluster.launchers.ray_queries import get_dashboard_address, has_other_hosts, list_nodes, read_cluster
 from ripieno.cluster.launchers.shared_local_ray import use_shared_ray
 
 __all__ = [

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from textwrap import fill
 
-from ripieno.orchestrator.engine.core.event_and_action_types import ClosedRound, DecisionRecord
+from ripieno.orchestrator.engine.core.messages import ClosedRound, DecisionRecord
 from ripieno.orchestrator.runs.terminal.text_and_json_output import decision_to_dict
 from ripieno.orchestrator.text_formatting import format_seconds
 

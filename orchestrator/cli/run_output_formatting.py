@@ -15,7 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from ripieno.cluster.text_sanitizing import sanitize_cell
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause
+from ripieno.orchestrator.engine.core.messages import Cause
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import DEFAULT_STATE
 from ripieno.orchestrator.runs.replay.run_status import Run, find_metric_name
@@ -44,7 +44,7 @@ from ripieno.orchestrator.text_formatting import (
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.cli.doctor_command import Finding
-    from ripieno.orchestrator.engine.core.event_and_action_types import Json
+    from ripieno.orchestrator.engine.core.messages import Json
     from ripieno.orchestrator.runs.replay.federated_site_status import SiteStatus
     from ripieno.orchestrator.runs.replay.run_diff import Difference
 

@@ -20,10 +20,7 @@ from ripieno.cluster.gpu_count_and_ip import get_host_address
 from ripieno.cluster.launchers.node_grant import encode_grant
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.controller.admin_service import AdminService
-from ripieno.orchestrator.controller.admission_control import (
-    AdmissionRules,
-    resolve_tracking_uri,
-)
+from ripieno.orchestrator.controller.admission_control import AdmissionRules, resolve_tracking_uri
 from ripieno.orchestrator.controller.attachment_service import AttachmentService
 from ripieno.orchestrator.controller.auth import Caller, Role, UserStore
 from ripieno.orchestrator.controller.cluster_capacity import build_local_node, count_taken

@@ -37,12 +37,7 @@ from ripieno.orchestrator.controller.run_transitions import RunTransitions, get_
 from ripieno.orchestrator.controller.scheduling import Policy
 from ripieno.orchestrator.controller.scheduling.cluster_model import UNITS
 from ripieno.orchestrator.controller.scheduling.free_resources import FreeResources
-from ripieno.orchestrator.controller.usage_and_quotas import (
-    NO_LIMITS,
-    Limits,
-    apply_guarantees,
-    record_idle_gpus,
-)
+from ripieno.orchestrator.controller.usage_and_quotas import NO_LIMITS, Limits, apply_guarantees, record_idle_gpus
 from ripieno.orchestrator.controller.waiting_reasons import PoolSummary, explain_wait
 from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES, Status
 from ripieno.protos import controller_pb2 as pb

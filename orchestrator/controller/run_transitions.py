@@ -30,11 +30,7 @@ from ripieno.orchestrator.controller.run_accounting import (
 from ripieno.orchestrator.controller.run_queue import NO_PLACEMENT, Entry, Placement, Queue, has_allocation
 from ripieno.orchestrator.controller.run_submission import lock_name
 from ripieno.orchestrator.controller.scheduling.cluster_model import UNITS, Plan, Run
-from ripieno.orchestrator.controller.usage_and_quotas import (
-    Limits,
-    build_loss_record,
-    build_usage_record,
-)
+from ripieno.orchestrator.controller.usage_and_quotas import Limits, build_loss_record, build_usage_record
 from ripieno.orchestrator.controller.webhooks import build_notifications
 from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES, DesiredState, Status
 from ripieno.orchestrator.runs.replay.run_status import record_queue_status

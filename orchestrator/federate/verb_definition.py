@@ -8,12 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
-from ripieno.orchestrator.engine.core.event_and_action_types import AGGREGATOR, WORKER, Json
-from ripieno.orchestrator.federate.inherited_privacy_loss import (
-    list_events,
-    load_prior_record,
-    save_privacy_events,
-)
+from ripieno.orchestrator.engine.core.messages import AGGREGATOR, WORKER, Json
+from ripieno.orchestrator.federate.inherited_privacy_loss import list_events, load_prior_record, save_privacy_events
 from ripieno.orchestrator.federate.natural_partition import label_clients
 from ripieno.orchestrator.federate.own_training_checks import describe_unused_server
 from ripieno.orchestrator.federate.preflight_checks import check_federate, plan_dry_run

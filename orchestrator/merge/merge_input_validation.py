@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import structlog
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
+from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.spaces.merge_search_space import build_option_space, get_fixed_parts
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Domain
 from ripieno.orchestrator.engine.spaces.space_parsing import walk_parameters

@@ -7,17 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from ripieno._shared import behaviors
-from ripieno.orchestrator.engine.core.event_and_action_types import WORKER, Json
+from ripieno.orchestrator.engine.core.messages import WORKER, Json
 from ripieno.orchestrator.merge.preflight_checks import check_merge, plan_dry_run
 from ripieno.orchestrator.merge.results.chosen_method import describe_chosen_method
 from ripieno.orchestrator.merge.spec_validation import validate_merge
 from ripieno.orchestrator.merge.strategy.best_merge_selection import MergeStrategy
-from ripieno.orchestrator.merge.strategy.merge_settings import (
-    MergeSettings,
-    MethodChoice,
-    Parents,
-    format_method_label,
-)
+from ripieno.orchestrator.merge.strategy.merge_settings import MergeSettings, MethodChoice, Parents, format_method_label
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
 from ripieno.orchestrator.runtime.verb.run_profile import RunProfile

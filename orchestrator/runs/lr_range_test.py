@@ -15,7 +15,7 @@ from typing import TypeAlias
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
 from ripieno.orchestrator.engine.spaces.space_discretization import build_config, discretize
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space
 from ripieno.orchestrator.errors import BadInput, RunFailed

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
-from ripieno.orchestrator.engine.core.event_and_action_types import PREVIOUS
+from ripieno.orchestrator.engine.core.messages import PREVIOUS
 from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.spec import Spec
 

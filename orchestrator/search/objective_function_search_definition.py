@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from ripieno._shared import behaviors
 from ripieno.cluster.text_sanitizing import sanitize_text
-from ripieno.orchestrator.engine.core.event_and_action_types import GIVEN, Ref
+from ripieno.orchestrator.engine.core.messages import GIVEN, Ref
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import PICKLE
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import Pairs
@@ -36,9 +36,7 @@ from ripieno.orchestrator.search.objective_function_search_results import (
 from ripieno.orchestrator.search.objective_validation import check_objective_search, validate_objective_search
 from ripieno.orchestrator.search.results.ended_trials import watch_trials
 from ripieno.orchestrator.search.strategy.advised_search import AdvisedTrials
-from ripieno.orchestrator.search.strategy.objective_function_search import (
-    ObjectiveTrials,
-)
+from ripieno.orchestrator.search.strategy.objective_function_search import ObjectiveTrials
 from ripieno.orchestrator.search.strategy.objective_search_state import ObjectiveSearchSettings
 from ripieno.orchestrator.search.strategy.optuna_objective_study import OptunaStudy, SequenceSettings
 from ripieno.orchestrator.search.strategy.search_steering import PLANNED_TRIALS

@@ -24,10 +24,7 @@ from ripieno.orchestrator.search.constraint_validation import (
     find_syntax_error,
     warn_of_unknown_choices,
 )
-from ripieno.orchestrator.search.placeholder_checks import (
-    validate_word_placeholders,
-    warn_of_changed_placeholders,
-)
+from ripieno.orchestrator.search.placeholder_checks import validate_word_placeholders, warn_of_changed_placeholders
 from ripieno.orchestrator.search.preflight_checks import check_earlier_search
 from ripieno.orchestrator.search.spec_validation import COMMAND_KEYS, validate_population, validate_sampling
 from ripieno.orchestrator.search.strategy.optuna_objective_study import SAMPLERS

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.components import SEARCHERS
-from ripieno.orchestrator.engine.core.event_and_action_types import WORKER, Json
+from ripieno.orchestrator.engine.core.messages import WORKER, Json
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Domain
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.runtime.models.trial_table_rows import TrialRow, format_config_value
@@ -34,11 +34,7 @@ from ripieno.orchestrator.search.earlier_search import (
     list_extended_trials,
     resolve_earlier_search,
 )
-from ripieno.orchestrator.search.failed_leaders import (
-    find_failed_leaders,
-    summarize_failed_leaders,
-    tag_failed_leaders,
-)
+from ripieno.orchestrator.search.failed_leaders import find_failed_leaders, summarize_failed_leaders, tag_failed_leaders
 from ripieno.orchestrator.search.federated.spec_validation import has_proxy_rule, list_federated_notices
 from ripieno.orchestrator.search.federated.table_notes import list_trial_warnings
 from ripieno.orchestrator.search.methods.full_budget_searcher import FullBudgetSearcher

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
+from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.spec.schema_generation import add_choices
 from ripieno.orchestrator.spec.shared_sections import OneOf
 from ripieno.trainers.gradient_compression import CODECS

@@ -13,7 +13,7 @@ from msgspec import structs
 
 from ripieno.cluster.forkserver import ForkServer, ForkServerUnavailable
 from ripieno.cluster.runtime_environment import set_variables
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
 from ripieno.orchestrator.engine.journal import record_serialization
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.storage.mlflow_uris import TRACKING_VARIABLE, choose_registry

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, TypeVar
 from ripieno._shared.run_logging.data_files import WatchedFiles, watch_files
 from ripieno.cluster.gpu_visibility import NO_GPUS
 from ripieno.cluster.log_streaming import redact_own_output
-from ripieno.orchestrator.engine.core.event_and_action_types import MOVED_METRIC
+from ripieno.orchestrator.engine.core.messages import MOVED_METRIC
 from ripieno.orchestrator.engine.journal import record_serialization
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.storage.code_copies import CodeDamaged

@@ -17,7 +17,7 @@ from mlflow.protos import service_pb2
 from ripieno.cluster.node_memory.kill_reasons import OUT_OF_MEMORY
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.zip_archives import extract_files, open_archive, zip_files
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Ref
+from ripieno.orchestrator.engine.core.messages import Cause, Ref
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed

@@ -14,7 +14,7 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.sdk.trace.id_generator import RandomIdGenerator
 from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags, set_span_in_context
 
-from ripieno.orchestrator.engine.core.event_and_action_types import ClosedRound
+from ripieno.orchestrator.engine.core.messages import ClosedRound
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, read_queue_tags
 

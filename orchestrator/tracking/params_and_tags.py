@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from datetime import datetime
 from typing import Any
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
+from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import AGGREGATOR, WORKER, Json, Late, Model
+from ripieno.orchestrator.engine.core.messages import AGGREGATOR, WORKER, Json, Late, Model
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.runtime.strategy.batch_assignment import count_blocks_per_epoch
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from statistics import median_low
 from typing import Any
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     COST,
     LOADING,
     RESIDENT,

@@ -32,7 +32,7 @@ MOVED = {
     "ripieno.orchestrator.compat.unjournaled_choices": "ripieno.orchestrator.runs.compat.unjournaled_choices",
     "ripieno.orchestrator.core": "ripieno.orchestrator.engine.core",
     "ripieno.orchestrator.core.engine_interfaces": "ripieno.orchestrator.engine.core.engine_interfaces",
-    "ripieno.orchestrator.core.event_and_action_types": "ripieno.orchestrator.engine.core.event_and_action_types",
+    "ripieno.orchestrator.core.event_and_action_types": "ripieno.orchestrator.engine.core.messages",
     "ripieno.orchestrator.core.journaled_choices": "ripieno.orchestrator.engine.core.journaled_choices",
     "ripieno.orchestrator.core.objective_function_trial_requests": "ripieno.orchestrator.engine.core.objective_function_trial_requests",
     "ripieno.orchestrator.core.retry_policy": "ripieno.orchestrator.engine.core.retry_policy",

@@ -8,7 +8,7 @@ from random import Random
 
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Arrivals, Evidence, RoundTrip
+from ripieno.orchestrator.engine.core.messages import Arrivals, Evidence, RoundTrip
 
 ODD_SIGNALS = (nan, inf, -inf, -1.0, 0.0, 1e-300, 1e300)
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from ripieno.orchestrator.engine.components import QUORUMS, make_quorum
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
-from ripieno.orchestrator.engine.core.event_and_action_types import Arrivals, Decision, Evidence, Json, RoundTrip
+from ripieno.orchestrator.engine.core.messages import Arrivals, Decision, Evidence, Json, RoundTrip
 from ripieno.testing.random_quorum_inputs import evidences, histories
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")

@@ -12,7 +12,7 @@ from random import Random
 import pytest
 from mlflow import MlflowClient
 
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Result
+from ripieno.orchestrator.engine.core.messages import EventBatch, Result
 from ripieno.orchestrator.engine.journal.code_version import get_code_version
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.runs.replay.journal_replay import replay_actions

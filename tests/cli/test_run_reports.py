@@ -12,7 +12,7 @@ from rich.console import Console, RenderableType
 
 from ripieno.orchestrator.cli import run_output_formatting
 from ripieno.orchestrator.cli.quorum_decision_report import HEADER, WIDTH, DecisionTable, group_rounds
-from ripieno.orchestrator.engine.core.event_and_action_types import ClosedRound, Decision, DecisionRecord
+from ripieno.orchestrator.engine.core.messages import ClosedRound, Decision, DecisionRecord
 from ripieno.orchestrator.runs.replay.run_status import Run
 from ripieno.orchestrator.runtime.summary.run_outcome_types import (
     MAX_WORKERS_SHOWN,

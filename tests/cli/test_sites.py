@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from ripieno.cluster.certificates import load_server, load_site
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Event, EventBatch, Joined, Json, Left, Result
+from ripieno.orchestrator.engine.core.messages import Cause, Event, EventBatch, Joined, Json, Left, Result
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.storage.rejected_connection_log import RejectionLog
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Left
+from ripieno.orchestrator.engine.core.messages import EventBatch, Left
 from ripieno.orchestrator.engine.journal.records import Snapshot
 from ripieno.orchestrator.runs.client.controller_client import Client
 from tests.support.autoscaling_cluster import autoscaling_cluster, node_type

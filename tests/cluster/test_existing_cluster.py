@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants, snapshot_download
 
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Left, Result
+from ripieno.orchestrator.engine.core.messages import EventBatch, Left, Result
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Resumed
 from ripieno.orchestrator.runs.replay.restore_backup import fetch_run

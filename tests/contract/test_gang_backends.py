@@ -13,7 +13,7 @@ import torch
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV, ForkServer
 from ripieno.cluster.peer_host_connections import PEER_HOSTS_ENV
-from ripieno.orchestrator.engine.core.event_and_action_types import COST, LOADING, Ref, Work
+from ripieno.orchestrator.engine.core.messages import COST, LOADING, Ref, Work
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute
 from ripieno.orchestrator.runtime.workers.multi_rank_worker import make_gang_executor

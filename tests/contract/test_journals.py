@@ -7,15 +7,7 @@ from typing import Any
 
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    Cause,
-    EventBatch,
-    Failure,
-    Joined,
-    Left,
-    Ref,
-    Result,
-)
+from ripieno.orchestrator.engine.core.messages import Cause, EventBatch, Failure, Joined, Left, Ref, Result
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.journal.records import Ended, Record, Resumed, Snapshot, Started
 from ripieno.orchestrator.errors import JournalDamaged

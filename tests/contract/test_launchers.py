@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from ripieno.cluster.launchers import Launcher
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Left
+from ripieno.orchestrator.engine.core.messages import Cause, Left
 from ripieno.testing.local_launcher import LocalProcesses
 from tests.support.fork_server import get_fork_server
 from tests.support.remote_pool import PoolHarness

@@ -8,7 +8,7 @@ from itertools import islice
 import pytest
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
-from ripieno.orchestrator.engine.core.event_and_action_types import Decision, Evidence, Json
+from ripieno.orchestrator.engine.core.messages import Decision, Evidence, Json
 from ripieno.testing.test_quorums import *  # noqa: F403
 from tests.train.backup_workers.sgd_simulation import Cluster, NoisyQuadratic, shifted_exponential
 

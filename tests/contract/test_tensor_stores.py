@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref
+from ripieno.orchestrator.engine.core.messages import Ref
 from ripieno.orchestrator.engine.storage.file_store import Storage
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.tensor_store.persistent_store import MemoryFiles, PersistedValues

@@ -24,7 +24,7 @@ from ripieno.orchestrator.controller.resource_request import RunResources
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.uploaded_code_store import PackageInvalid, Packages
 from ripieno.orchestrator.controller.usage_and_quotas import Limits
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch, Row
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch, Row
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.user_code_archive import FolderTooLarge, pack_folder
 from ripieno.orchestrator.runs.client.controller_client import Client

@@ -9,7 +9,7 @@ from ripieno.orchestrator.controller.heartbeats import HeartbeatState
 from ripieno.orchestrator.controller.run_accounting import estimate_stop_cost
 from ripieno.orchestrator.controller.run_profiles import get_profile
 from ripieno.orchestrator.controller.simulator.simulated_run import Workload
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     AUTOSAVE_AGE,
     AUTOSAVE_DURATION,
     AUTOSAVES,

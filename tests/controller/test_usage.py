@@ -7,7 +7,7 @@ import msgspec
 from ripieno.orchestrator.controller.grpc_service import describe_usage
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry
-from ripieno.orchestrator.engine.core.event_and_action_types import HOST, Actions, EventBatch, Joined
+from ripieno.orchestrator.engine.core.messages import HOST, Actions, EventBatch, Joined
 from ripieno.orchestrator.runs.client.run_status import Status
 from ripieno.orchestrator.runs.terminal import ProgressTracker
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal

@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks.testbed import Hosts, find_missing_requirement
 from benchmarks.testbed.ray_cluster import ENVIRONMENT, ROOT
-from ripieno.orchestrator.engine.core.event_and_action_types import HOST, EventBatch, Joined
+from ripieno.orchestrator.engine.core.messages import HOST, EventBatch, Joined
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from tests.support.remote_worker import wait_until

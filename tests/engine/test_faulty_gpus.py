@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause
+from ripieno.orchestrator.engine.core.messages import Cause
 from ripieno.orchestrator.engine.worker_pools.worker_health_checks import (
     CHECK_INTERVAL_S,
     MIN_RESULTS,

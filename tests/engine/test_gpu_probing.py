@@ -9,7 +9,7 @@ import pytest
 from ripieno.cluster.check_processes import CheckResult
 from ripieno.cluster.gpu_probe import ProbeResult
 from ripieno.cluster.launchers import Member, ResourceRequest
-from ripieno.orchestrator.engine.core.event_and_action_types import GPUS, Cause, Failure, Result
+from ripieno.orchestrator.engine.core.messages import GPUS, Cause, Failure, Result
 from ripieno.orchestrator.engine.worker_pools import gpu_probing
 from ripieno.orchestrator.engine.worker_pools.connection_event_queue import PeerLeft, PeerResult
 from ripieno.orchestrator.engine.worker_pools.gpu_retirement import GpuRetirement

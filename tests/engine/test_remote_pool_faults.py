@@ -14,7 +14,7 @@ import pytest
 from ripieno.cluster.shared_memory_cleanup import OWNER
 from ripieno.cluster.worker_connections.chunked_tensor_transfer import CHUNK_BYTES
 from ripieno.cluster.worker_connections.grpc_settings import TOKEN_FILE
-from ripieno.orchestrator.engine.core.event_and_action_types import Assignment, Cause, Joined, Left, Place, Result, Work
+from ripieno.orchestrator.engine.core.messages import Assignment, Cause, Joined, Left, Place, Result, Work
 from ripieno.orchestrator.engine.storage.run_folder import SHARED_PREFIX
 from ripieno.orchestrator.engine.worker_pools import pending_request_timeouts
 from ripieno.orchestrator.errors import ValueStoreFull

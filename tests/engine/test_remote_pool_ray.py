@@ -21,7 +21,7 @@ import pytest
 from ripieno.cluster.launchers import CannotFit, Launcher, Member, RayLauncher, ResourceRequest, check_fits
 from ripieno.cluster.launchers.errors import EngineUnreachable
 from ripieno.cluster.shared_memory_cleanup import reap
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Joined, Left
+from ripieno.orchestrator.engine.core.messages import Cause, Joined, Left
 from ripieno.orchestrator.runtime.workers.worker_launch import find_own_host
 from tests.contract.test_launchers import LauncherContract
 from tests.support.remote_pool import PoolHarness

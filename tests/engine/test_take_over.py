@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from ripieno._shared.ballots import Part, Position
-from ripieno.orchestrator.engine.core.event_and_action_types import Work
+from ripieno.orchestrator.engine.core.messages import Work
 from ripieno.orchestrator.runs.simulation.virtual_votes import VirtualMember, VirtualPass, VirtualVotes
 from ripieno.orchestrator.train.backup_workers.fixed_batch_deadline import FixedBatchDeadline
 from ripieno.orchestrator.train.strategy.step_driver import StepClock, StepDriver

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Assignment, Cause, Place, Ref, Result, Work
+from ripieno.orchestrator.engine.core.messages import Assignment, Cause, Place, Ref, Result, Work
 from ripieno.orchestrator.engine.worker_pools.protobuf_conversion import (
     assignment_from_proto,
     assignment_to_proto,

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 import ripieno
-from ripieno.orchestrator.engine.core.event_and_action_types import Counts
+from ripieno.orchestrator.engine.core.messages import Counts
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency

@@ -6,7 +6,7 @@ import torch
 
 import ripieno
 from ripieno import Split
-from ripieno.orchestrator.engine.core.event_and_action_types import Result, Work
+from ripieno.orchestrator.engine.core.messages import Result, Work
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults

@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from ripieno.orchestrator.engine.core.event_and_action_types import REMOTE, Actions, EventBatch, Joined, Work
+from ripieno.orchestrator.engine.core.messages import REMOTE, Actions, EventBatch, Joined, Work
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start

@@ -23,7 +23,7 @@ from structlog.testing import capture_logs
 from ripieno.cluster.worker_connections import SessionCredentials, WorkerSession
 from ripieno.cluster.worker_connections.chunked_tensor_transfer import split
 from ripieno.cluster.worker_connections.grpc_settings import PROTOCOL
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     Assignment,
     Cause,
     EventBatch,

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.engine.core.event_and_action_types import PREPARE, Ref, Result, Work
+from ripieno.orchestrator.engine.core.messages import PREPARE, Ref, Result, Work
 from ripieno.orchestrator.runtime.workers.federated_result_validation import make_result_validator
 from ripieno.trainers.tensors.safetensors_encoding import encode
 from tests.support.message_assertions import Mentions

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.engine.core.engine_interfaces import Pool
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure, Ref, Work
+from ripieno.orchestrator.engine.core.messages import Cause, Failure, Ref, Work
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed

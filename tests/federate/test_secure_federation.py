@@ -11,7 +11,7 @@ import torch
 
 from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core import Core
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure, Ref, Work
+from ripieno.orchestrator.engine.core.messages import Cause, Failure, Ref, Work
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential

@@ -16,7 +16,7 @@ from torch import nn
 from ripieno import Task
 from ripieno.cluster.worker_connections import WorkerSession
 from ripieno.cluster.worker_connections.outgoing_grpc_stream import Uplink
-from ripieno.orchestrator.engine.core.event_and_action_types import FLOWER_ROUND, PREVIOUS, WORKER, Place, Ref, Work
+from ripieno.orchestrator.engine.core.messages import FLOWER_ROUND, PREVIOUS, WORKER, Place, Ref, Work
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.federate.sites.site_config import SiteConfig
 from ripieno.orchestrator.federate.sites.site_errors import CannotJoin

@@ -20,7 +20,7 @@ from ripieno.cluster.certificates import init_certificates
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.worker_connections import Address
 from ripieno.cluster.worker_connections.federated_site_authentication import Sites
-from ripieno.orchestrator.engine.core.event_and_action_types import Assignment, Joined, Left, Place, Ref, Result, Work
+from ripieno.orchestrator.engine.core.messages import Assignment, Joined, Left, Place, Ref, Result, Work
 from ripieno.orchestrator.federate.sites.site_config import SiteConfig
 from ripieno.orchestrator.federate.sites.site_errors import CannotJoin, ServerUnreachable, SiteRejected
 from ripieno.orchestrator.federate.sites.site_process import join

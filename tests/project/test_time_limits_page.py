@@ -50,7 +50,7 @@ SCHEDULER_AND_SIMULATORS = re.compile(
     r"|controller/(simulator/|run_planning|usage_)"
 )
 NOT_LIMITS = {
-    *("event_and_action_types.NO_TIMEOUT_S", "rank_connections.NO_TIMEOUT"),  # they stand for none
+    *("messages.NO_TIMEOUT_S", "rank_connections.NO_TIMEOUT"),  # they stand for none
     *("admin_service.MAX_DAYS", "federated_site_commands.MAX_DAYS", "round_observer.MAX_WAIT_S"),  # bounds of arguments
     *("server.CACHE_S", "minimal_ray_node.IDLE_WORKER_S"),  # caches
     "trial_executor.LONGEST_WAIT_S",  # one turn of a loop

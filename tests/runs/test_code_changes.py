@@ -9,13 +9,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    Decision,
-    EventBatch,
-    Evidence,
-    Work,
-    WorkerAvailability,
-)
+from ripieno.orchestrator.engine.core.messages import Decision, EventBatch, Evidence, Work, WorkerAvailability
 from ripieno.orchestrator.engine.journal import snapshots
 from ripieno.orchestrator.engine.journal.code_version import CodeVersion, get_code_version
 from ripieno.orchestrator.engine.journal.reader import JournalReader

@@ -10,7 +10,7 @@ import pytest
 from torch import Tensor, nn
 from torch.utils.data import Dataset, Subset
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.runs.lifecycle.multi_stage_run import resume_chain, run_chain
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start, summarize_journal

@@ -16,7 +16,7 @@ from zipfile import ZipFile
 import psutil
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Result
+from ripieno.orchestrator.engine.core.messages import EventBatch, Result
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder, get_shared_memory_path
 from ripieno.orchestrator.errors import JournalDamaged

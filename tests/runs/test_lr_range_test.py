@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.lifecycle.stop_signal import NeverStop

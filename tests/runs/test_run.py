@@ -15,7 +15,7 @@ from torch.nn import functional
 
 from ripieno.cluster.shared_memory import SharedFolder, SharedMemoryFull
 from ripieno.orchestrator.engine.core.engine_interfaces import Pool
-from ripieno.orchestrator.engine.core.event_and_action_types import DecisionRecord, Ref, Work
+from ripieno.orchestrator.engine.core.messages import DecisionRecord, Ref, Work
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Ended, Resumed, Started
 from ripieno.orchestrator.engine.storage.run_folder import get_shared_memory_path

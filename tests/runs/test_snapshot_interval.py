@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import EXPORT, EventBatch, Ref, Result, Work, WorkResult
+from ripieno.orchestrator.engine.core.messages import EXPORT, EventBatch, Ref, Result, Work, WorkResult
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import SnapshotInterval
 from ripieno.orchestrator.train.strategy.all_reduce_state import Exchange, LoggedStep, Snapshot
 from ripieno.orchestrator.train.strategy.step_replay_log import is_snapshot_due, take_shard

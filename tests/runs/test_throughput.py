@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, ClosedRound, EventBatch, Result, Row
+from ripieno.orchestrator.engine.core.messages import Actions, ClosedRound, EventBatch, Result, Row
 from ripieno.orchestrator.runs.statistics.run_statistics import Throughput
 
 

@@ -10,7 +10,7 @@ import pytest
 from ripieno import tune
 from ripieno.cluster.certificates import ca_folder, key_and_certificate_generation, tls_identity
 from ripieno.cluster.worker_connections import worker_side_client
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     COMMAND,
     Assignment,
     Cause,

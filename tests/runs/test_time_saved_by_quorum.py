@@ -6,7 +6,7 @@ from itertools import count
 
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     PREPARE,
     Actions,
     Assignment,

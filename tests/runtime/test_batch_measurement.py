@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from ripieno.orchestrator.engine.core.event_and_action_types import COST, LOADING
+from ripieno.orchestrator.engine.core.messages import COST, LOADING
 from ripieno.orchestrator.runtime.workers.batch_measurement import measure_batches
 from ripieno.trainers import Context
 from ripieno.trainers.data.batch_collation import count_elements

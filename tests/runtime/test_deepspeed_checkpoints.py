@@ -10,10 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from ripieno.orchestrator.runtime.models.model_reference_resolution import (
-    SourceMissing,
-    find_model_file,
-)
+from ripieno.orchestrator.runtime.models.model_reference_resolution import SourceMissing, find_model_file
 from tests.support.model_files import load_model_tensors
 
 pytestmark = pytest.mark.integration

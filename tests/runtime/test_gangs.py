@@ -13,7 +13,7 @@ import pytest
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.engine.core.engine_interfaces import Pool
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, Cause, EventBatch, Left
+from ripieno.orchestrator.engine.core.messages import Actions, Cause, EventBatch, Left
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.replay.weight_verification import replay

@@ -11,7 +11,7 @@ from ray.cluster_utils import Cluster
 from ray.util import placement_group_table
 
 from ripieno.cluster.launchers import Member, RayLauncher
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause
+from ripieno.orchestrator.engine.core.messages import Cause
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart

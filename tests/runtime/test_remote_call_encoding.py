@@ -7,7 +7,7 @@ import msgspec
 import numpy
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Counts, Place, Work
+from ripieno.orchestrator.engine.core.messages import Counts, Place, Work
 from ripieno.orchestrator.runtime.workers.rpc_serialization import decode_arguments, decode_result, encode_value
 from ripieno.orchestrator.spec.validation_errors import Violation
 

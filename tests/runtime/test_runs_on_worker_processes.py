@@ -19,14 +19,7 @@ from ripieno.cluster.launchers.launcher_interface import Watcher
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections.connected_worker_state import Peer, Stream
 from ripieno.orchestrator.engine.core.engine_interfaces import Pool
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    AGGREGATOR,
-    Actions,
-    EventBatch,
-    Joined,
-    Left,
-    Result,
-)
+from ripieno.orchestrator.engine.core.messages import AGGREGATOR, Actions, EventBatch, Joined, Left, Result
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Snapshot, Started
 from ripieno.orchestrator.engine.storage.file_store import Storage

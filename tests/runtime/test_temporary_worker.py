@@ -9,7 +9,7 @@ import pytest
 import ray
 
 from ripieno.cluster.launchers import connect_to_ray
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure
+from ripieno.orchestrator.engine.core.messages import Cause, Failure
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.runtime.workers import temporary_worker

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ripieno.cluster.launchers import Member
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Place
+from ripieno.orchestrator.engine.core.messages import Cause, Place
 from ripieno.orchestrator.runtime.workers.worker_main_loop import ENTRY, WorkerSettings
 from ripieno.orchestrator.runtime.workers.worker_process_setup import TaskSettings
 from ripieno.testing.local_launcher import LocalProcesses

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     COMMAND,
     FIND_PORT,
     TERMINATE,

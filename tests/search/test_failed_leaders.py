@@ -3,7 +3,7 @@
 import pytest
 
 import ripieno
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, EventBatch, Failure, Joined, Left, Result
+from ripieno.orchestrator.engine.core.messages import Cause, EventBatch, Failure, Joined, Left, Result
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import ENDED, METRIC, POINT, SECONDS
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed

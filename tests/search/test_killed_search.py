@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.journal.records import Snapshot, Started
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder

@@ -9,7 +9,7 @@ import pytest
 
 import ripieno
 from ripieno.orchestrator.engine.components import SEARCHERS
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, EventBatch, Failure, Joined, Left, Result
+from ripieno.orchestrator.engine.core.messages import Cause, EventBatch, Failure, Joined, Left, Result
 from ripieno.orchestrator.engine.journal.snapshots import from_json, to_json
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool

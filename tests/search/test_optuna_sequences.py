@@ -10,7 +10,7 @@ from optuna import pruners, samplers
 
 import ripieno
 from ripieno.errors import BadInput, RunFailed
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure
+from ripieno.orchestrator.engine.core.messages import Cause, Failure
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.engine.worker_pools.executor_interface import MetricsWithReport, WorkFailed
 from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool

@@ -13,7 +13,7 @@ import pytest
 
 from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.core import Core
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch, Ref, Result, Work
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch, Ref, Result, Work
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Snapshot
 from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings

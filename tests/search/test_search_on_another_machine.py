@@ -7,7 +7,7 @@ from shutil import rmtree
 import pytest
 
 from ripieno.orchestrator.engine.components import make_quorum
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch
+from ripieno.orchestrator.engine.core.messages import EventBatch
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start

@@ -22,10 +22,7 @@ from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.runs.verb_registry import FinishedRun, get_verb
-from ripieno.orchestrator.runtime.models.model_reference_resolution import (
-    SourceMissing,
-    find_models,
-)
+from ripieno.orchestrator.runtime.models.model_reference_resolution import SourceMissing, find_models
 from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.spec import Spec

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import CHECKPOINT, Order, Ref
+from ripieno.orchestrator.engine.core.messages import CHECKPOINT, Order, Ref
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import ENDED, METRIC, POINT, RUN_TRIAL, SECONDS
 from ripieno.orchestrator.engine.journal.record_serialization import decode, encode
 from ripieno.orchestrator.engine.journal.snapshots import to_json

@@ -13,7 +13,7 @@ import cloudpickle
 import psutil
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Work
+from ripieno.orchestrator.engine.core.messages import Work
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.search.trials.search_trial_worker import build_objective_settings
 from ripieno.orchestrator.search.trials.trial_executor import ObjectiveExecutor

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from ripieno.cluster.launchers import ResourceRequest
 from ripieno.orchestrator.controller.resource_request import RunResources, compute_run_resources
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Joined
+from ripieno.orchestrator.engine.core.messages import EventBatch, Joined
 from ripieno.orchestrator.runs.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.runs.verb_registry import get_verb

@@ -10,7 +10,7 @@ from pathlib import Path
 from textwrap import dedent
 
 from ripieno.cluster.certificates import init_certificates
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Result
+from ripieno.orchestrator.engine.core.messages import EventBatch, Result
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import JournalDamaged

@@ -6,7 +6,7 @@ import json
 from collections import Counter
 
 from ripieno.orchestrator.engine.core import Core
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     CONTROL,
     GIVEN,
     NO_ACTIONS,

@@ -17,7 +17,7 @@ from types import FrameType
 from typing import Any
 
 import ripieno.orchestrator.engine.journal
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch
+from ripieno.orchestrator.engine.core.messages import EventBatch
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 

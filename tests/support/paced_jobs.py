@@ -5,7 +5,7 @@ import shutil
 from itertools import count
 from pathlib import Path
 
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Result
+from ripieno.orchestrator.engine.core.messages import EventBatch, Result
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from tests.support.forked_command import start_command
 from tests.support.remote_worker import wait_until

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from ripieno import simulate
-from ripieno.orchestrator.engine.core.event_and_action_types import DecisionRecord
+from ripieno.orchestrator.engine.core.messages import DecisionRecord
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.replay.journal_replay import replay_decisions

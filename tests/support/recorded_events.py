@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from ripieno.orchestrator.engine.core.event_and_action_types import PREPARE, Actions, EventBatch, Ref, Work
+from ripieno.orchestrator.engine.core.messages import PREPARE, Actions, EventBatch, Ref, Work
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from ripieno.cluster.launchers import Launcher, Member
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections import SessionCredentials
-from ripieno.orchestrator.engine.core.event_and_action_types import Assignment, Event, Place, Ref, Result, Work
+from ripieno.orchestrator.engine.core.messages import Assignment, Event, Place, Ref, Result, Work
 from ripieno.orchestrator.engine.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.runtime.workers.worker_main_loop import WorkerSettings
 from ripieno.testing.local_launcher import LocalProcesses

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure, Ref, Work
+from ripieno.orchestrator.engine.core.messages import Cause, Failure, Ref, Work
 from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute, WorkFailed
 from ripieno.orchestrator.runtime.workers.worker_main_loop import WorkerSettings, work_for_engine
 

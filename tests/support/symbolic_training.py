@@ -8,7 +8,7 @@ from zlib import crc32
 
 import torch
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref
+from ripieno.orchestrator.engine.core.messages import Ref
 from ripieno.orchestrator.errors import ValueMissing
 from ripieno.orchestrator.runtime.workers.in_process_task_loading import with_resident_outputs
 

@@ -14,15 +14,7 @@ from mlflow.entities import Run
 
 from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core import Core
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    Actions,
-    ClosedRound,
-    EventBatch,
-    Json,
-    Ref,
-    Row,
-    Work,
-)
+from ripieno.orchestrator.engine.core.messages import Actions, ClosedRound, EventBatch, Json, Ref, Row, Work
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool

@@ -15,7 +15,7 @@ from ripieno.cluster.launchers.process_forking import fork_peer_host
 from ripieno.cluster.peer_host_connections import PEER_HOSTS_ENV
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections import SessionCredentials
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref, Work
+from ripieno.orchestrator.engine.core.messages import Ref, Work
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.runtime.workers import remote_rank_launcher
 from ripieno.orchestrator.runtime.workers.multi_rank_worker import Gang

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import pytest
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Observer
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, Cause, EventBatch, Left, Result
+from ripieno.orchestrator.engine.core.messages import Actions, Cause, EventBatch, Left, Result
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Record

@@ -5,7 +5,7 @@ import math
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Row
+from ripieno.orchestrator.engine.core.messages import Row
 from ripieno.orchestrator.tracking.metrics_from_events import Entry, Point, Span, WorkerSpan, make_points
 from tests.support.tracked_runs import STARTED_MS, closed_round
 

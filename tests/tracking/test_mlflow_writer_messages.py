@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Row
+from ripieno.orchestrator.engine.core.messages import Row
 from ripieno.orchestrator.runtime.result_files.final_results_payload import ChildRun, FinalRecord, ModelFiles
 from ripieno.orchestrator.tracking.metrics_from_events import Entry
 from ripieno.orchestrator.tracking.mlflow_writer_connection import (

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from mlflow.utils.validation import _validate_param, _validate_tag
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
+from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, make_commit_tags, make_params, make_tags
 from tests.support.tracked_runs import STARTED_MS, started
 

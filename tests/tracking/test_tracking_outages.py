@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 from mlflow import MlflowClient
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch, Row
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch, Row
 from ripieno.orchestrator.runtime.result_files.run_id_file import load_identity
 from ripieno.orchestrator.tracking import Destination, FinalRecord, Tracker
 from ripieno.orchestrator.tracking.mlflow_tracker import HAND_OVER_ENTRIES, LOG

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 import ripieno
 from ripieno.cluster.text_sanitizing import SECRETS_ENV
 from ripieno.orchestrator.cli import app
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch
+from ripieno.orchestrator.engine.core.messages import EventBatch
 from ripieno.orchestrator.runs.lifecycle import run_lifecycle
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.replay.stored_run_reader import read_run

@@ -10,12 +10,7 @@ from random import Random
 
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    CONTROL,
-    RESIDENT,
-    Cause,
-    Failure,
-)
+from ripieno.orchestrator.engine.core.messages import CONTROL, RESIDENT, Cause, Failure
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.engine.worker_pools.latency_models import Change, Constant, Latency
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults

@@ -9,7 +9,7 @@ import pytest
 
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.engine.core.engine_interfaces import Pool
-from ripieno.orchestrator.engine.core.event_and_action_types import RESIDUAL, Ref
+from ripieno.orchestrator.engine.core.messages import RESIDUAL, Ref
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start

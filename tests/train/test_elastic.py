@@ -11,15 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ripieno.orchestrator.engine.components import make_quorum
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    WORKER,
-    Actions,
-    ClosedRound,
-    EventBatch,
-    Joined,
-    Left,
-    Result,
-)
+from ripieno.orchestrator.engine.core.messages import WORKER, Actions, ClosedRound, EventBatch, Joined, Left, Result
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.tensor_store.persistent_store import MemoryFiles, PersistedValues
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency

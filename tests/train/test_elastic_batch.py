@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from ripieno.orchestrator.controller.scheduling.speedup_model import add_expected_rate, predict_speeds
 from ripieno.orchestrator.engine.components import make_quorum
-from ripieno.orchestrator.engine.core.event_and_action_types import Row
+from ripieno.orchestrator.engine.core.messages import Row
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.engine.worker_pools.latency_models import Latency, ShiftedExponential

@@ -11,7 +11,7 @@ import pytest
 
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.engine.core.engine_interfaces import Pool
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, Cause, Counts, EventBatch, Left
+from ripieno.orchestrator.engine.core.messages import Actions, Cause, Counts, EventBatch, Left
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.replay.weight_verification import replay

@@ -13,15 +13,7 @@ import pytest
 
 from ripieno.cluster.launchers import Member, RayLauncher, ResourceRequest
 from ripieno.cluster.launchers.ray_launcher import PREEMPT_AFTER_S
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    AGGREGATOR,
-    Actions,
-    Cause,
-    Counts,
-    EventBatch,
-    Joined,
-    Left,
-)
+from ripieno.orchestrator.engine.core.messages import AGGREGATOR, Actions, Cause, Counts, EventBatch, Joined, Left
 from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.replay.weight_verification import replay

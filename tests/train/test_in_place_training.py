@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Result
+from ripieno.orchestrator.engine.core.messages import Result
 from ripieno.orchestrator.engine.storage.run_folder import get_shared_memory_path
 from ripieno.orchestrator.engine.tensor_store import garbage_collection_roots
 from ripieno.orchestrator.runs.lifecycle import run_lifecycle

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import LEASE, STEPS, Cause
+from ripieno.orchestrator.engine.core.messages import LEASE, STEPS, Cause
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, LogNormal, ShiftedExponential
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import LOST, Faults
 from ripieno.orchestrator.errors import RunFailed

@@ -12,7 +12,7 @@ from mlflow import MlflowClient
 from benchmarks.testbed import Host, Hosts, RayCluster, find_missing_requirement
 from benchmarks.testbed.ray_cluster import ROOT
 from examples.fine_tuning.task import BASE
-from ripieno.orchestrator.engine.core.event_and_action_types import Event, EventBatch, Left, Result
+from ripieno.orchestrator.engine.core.messages import Event, EventBatch, Left, Result
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome

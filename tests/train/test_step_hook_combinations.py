@@ -7,7 +7,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from ripieno.orchestrator.engine.core.event_and_action_types import RESIDENT, Cause, Work
+from ripieno.orchestrator.engine.core.messages import RESIDENT, Cause, Work
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.runs.preflight.validate_spec import check
 from ripieno.orchestrator.spec.validation_errors import SpecInvalid

@@ -5,7 +5,7 @@ from statistics import fmean
 
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, ClosedRound, EventBatch, GradientTimes
+from ripieno.orchestrator.engine.core.messages import Actions, ClosedRound, EventBatch, GradientTimes
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.engine.worker_pools.latency_models import (

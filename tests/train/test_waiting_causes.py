@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from ripieno._shared.ballots import Gradient
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     COST,
     LOADING,
     Actions,

@@ -10,7 +10,7 @@ from ripieno import replay, run
 from ripieno.cluster.gpu_count_and_ip import count_local_gpus
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.cli.doctor_cluster_runs import check_cluster
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref, Work
+from ripieno.orchestrator.engine.core.messages import Ref, Work
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.runtime.workers.local_rank_supervision import GangEnded
 from ripieno.orchestrator.runtime.workers.multi_rank_worker import Gang

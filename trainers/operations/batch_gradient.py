@@ -18,11 +18,7 @@ from ripieno.trainers.operations.search.autohas_subnet_rewards import Subnet, se
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.deterministic_sums import squared_norm
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.training_step import (
-    BackwardOptions,
-    BatchResult,
-    TrainingStep,
-)
+from ripieno.trainers.training.training_step import BackwardOptions, BatchResult, TrainingStep
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 

@@ -17,10 +17,7 @@ from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.epoch_batches import get_block
 from ripieno.trainers.training.flops_and_latency import WORKLOAD_METRICS, count_flops, measure_workload
-from ripieno.trainers.training.training_step import (
-    BackwardOptions,
-    TrainingStep,
-)
+from ripieno.trainers.training.training_step import BackwardOptions, TrainingStep
 from ripieno.trainers.training.vmap_forward_backward import check_vmap, should_vmap
 from ripieno.trainers.training.worker_context import Context
 

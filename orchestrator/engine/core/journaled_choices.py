@@ -7,7 +7,7 @@ from concurrent.futures import Future
 from contextvars import ContextVar
 from typing import Any, TypeAlias, TypeVar
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
+from ripieno.orchestrator.engine.core.messages import Json
 
 T = TypeVar("T")
 Sample: TypeAlias = Callable[[], dict[str, Json]]

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from ripieno.orchestrator.engine.core.event_and_action_types import CHECKPOINT, Result
+from ripieno.orchestrator.engine.core.messages import CHECKPOINT, Result
 
 RUN_TRIAL = "objective"
 """Run a trial until it reports a step, ends, or has run for a while. Parameters:

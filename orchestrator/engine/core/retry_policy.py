@@ -8,15 +8,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    ANY,
-    CONTROL,
-    OPTIONAL,
-    PREPARE,
-    Cause,
-    Counts,
-    Failure,
-)
+from ripieno.orchestrator.engine.core.messages import ANY, CONTROL, OPTIONAL, PREPARE, Cause, Counts, Failure
 from ripieno.orchestrator.engine.core.worker_slot_assignment import Attempt
 
 TIMEOUT_FACTOR = 20.0

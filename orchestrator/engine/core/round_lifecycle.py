@@ -6,7 +6,8 @@ from math import inf
 from typing import Any
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.journaled_choices import QUORUM, recall
+from ripieno.orchestrator.engine.core.messages import (
     RETRY,
     WORKER,
     Arrivals,
@@ -18,7 +19,6 @@ from ripieno.orchestrator.engine.core.event_and_action_types import (
     Late,
     Work,
 )
-from ripieno.orchestrator.engine.core.journaled_choices import QUORUM, recall
 from ripieno.orchestrator.engine.core.state_machine_state import TAILS, Round, State
 
 ROUNDS = 50  # closed rounds whose arrival times are kept

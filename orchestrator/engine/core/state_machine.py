@@ -9,7 +9,8 @@ from math import inf
 import msgspec
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.journaled_choices import REPEAT, Choices, active_choices
+from ripieno.orchestrator.engine.core.messages import (
     ANY,
     CONTROL,
     LEASE,
@@ -28,7 +29,6 @@ from ripieno.orchestrator.engine.core.event_and_action_types import (
     Work,
     WorkerAvailability,
 )
-from ripieno.orchestrator.engine.core.journaled_choices import REPEAT, Choices, active_choices
 from ripieno.orchestrator.engine.core.retry_policy import FailureTracker
 from ripieno.orchestrator.engine.core.round_lifecycle import accept_work, close, settle_rounds
 from ripieno.orchestrator.engine.core.state_machine_state import State

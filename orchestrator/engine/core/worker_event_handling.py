@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Mapping
 from math import inf
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     CONTROL,
     GRADIENTS_DONE,
     LEASE,

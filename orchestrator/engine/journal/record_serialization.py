@@ -9,15 +9,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    Event,
-    EventBatch,
-    Failure,
-    Joined,
-    Left,
-    Order,
-    Result,
-)
+from ripieno.orchestrator.engine.core.messages import Event, EventBatch, Failure, Joined, Left, Order, Result
 from ripieno.orchestrator.engine.journal.records import Ended, Kept, Record, Resumed, Snapshot, Started
 
 _Number: TypeAlias = bool | int | float

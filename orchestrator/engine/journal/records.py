@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple, TypeAlias
 
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Json, Ref
+from ripieno.orchestrator.engine.core.messages import EventBatch, Json, Ref
 from ripieno.orchestrator.engine.journal.code_version import CodeVersion
 
 

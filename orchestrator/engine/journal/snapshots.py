@@ -16,7 +16,7 @@ import msgspec
 import structlog
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Journal
-from ripieno.orchestrator.engine.core.event_and_action_types import Json, Ref, RoundTrip
+from ripieno.orchestrator.engine.core.messages import Json, Ref, RoundTrip
 from ripieno.orchestrator.engine.core.state_machine_state import ROUND_TRIPS
 from ripieno.orchestrator.engine.journal.code_version import CodeVersion, get_code_version
 from ripieno.orchestrator.engine.journal.reader import JournalReader

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
+from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.spaces.space_discretization import Category, build_config, cover_options
 from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
 

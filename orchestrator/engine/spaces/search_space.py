@@ -12,7 +12,7 @@ from math import exp, floor, inf, log, prod
 from random import Random
 from typing import Any, TypeAlias
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
+from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.spaces.search_space_constraints import satisfies
 
 Config: TypeAlias = Mapping[str, Json]

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from math import ceil, log10, prod
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
+from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Config, Domain, Int, Parameter, Space
 
 MIN_GRID_POINTS, POINTS_PER_DECADE = 5, 2  # grid points per range: the minimum, and per decade of a log range

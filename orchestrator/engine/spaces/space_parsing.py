@@ -18,7 +18,7 @@ from itertools import combinations
 from math import isfinite
 from typing import Any, NamedTuple, TypeAlias
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
+from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Domain, Float, Int, Option, Parameter, Space
 from ripieno.orchestrator.text_formatting import did_you_mean
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Answer, Order, OrderKind
+from ripieno.orchestrator.engine.core.messages import Answer, Order, OrderKind
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, read_file, sync_folder, write_durably
 

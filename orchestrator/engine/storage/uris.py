@@ -5,7 +5,7 @@ from pathlib import Path
 
 from ripieno._shared.uri_detection import COPY_FIX, STATE_FIX, describe_uri
 from ripieno.cluster.text_sanitizing import redact
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
+from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.errors import BadInput
 
 

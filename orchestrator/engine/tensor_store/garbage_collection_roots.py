@@ -8,7 +8,7 @@ from itertools import chain
 
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     CHECKPOINT,
     EXPORT,
     FLOWER_ROUND,

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from ripieno.cluster.mmap_cache import PIECE_BYTES, allocate_buffer, drop_pages, iter_pieces
 from ripieno.cluster.shared_memory import Bytes
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref
+from ripieno.orchestrator.engine.core.messages import Ref
 from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.errors import ValueConflict, ValueMissing
 

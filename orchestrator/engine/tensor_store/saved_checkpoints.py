@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 from safetensors.numpy import load
 
 from ripieno.cluster.zip_archives import extract_files, open_archive
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref
+from ripieno.orchestrator.engine.core.messages import Ref
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import is_checkpoint_path
 from ripieno.orchestrator.engine.storage.checkpoint_folders import CheckpointFolders, copy_files, require_complete
 from ripieno.orchestrator.engine.storage.file_store import Storage

@@ -17,7 +17,7 @@ from safetensors.numpy import load, save
 
 from ripieno.cluster.shared_memory import Bytes, Draft
 from ripieno.cluster.shared_memory import ValueConflict as OtherBytes
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref
+from ripieno.orchestrator.engine.core.messages import Ref
 from ripieno.orchestrator.engine.tensor_store.persistent_store import MemoryFiles, PersistedValues
 from ripieno.orchestrator.errors import ValueConflict
 

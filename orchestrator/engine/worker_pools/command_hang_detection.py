@@ -12,16 +12,7 @@ import structlog
 
 from ripieno.cluster.stack_dumps import ProcessStack
 from ripieno.cluster.text_sanitizing import sanitize_text
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    LEASE,
-    NO_TIMEOUT_S,
-    Assignment,
-    Counts,
-    Event,
-    Json,
-    Result,
-    Work,
-)
+from ripieno.orchestrator.engine.core.messages import LEASE, NO_TIMEOUT_S, Assignment, Counts, Event, Json, Result, Work
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.worker_pools.stack_reports import compare_ranks, save_report
 from ripieno.orchestrator.text_formatting import format_duration

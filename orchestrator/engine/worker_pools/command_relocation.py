@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from ripieno.cluster.device_errors import classify_device_error, is_out_of_memory
 from ripieno.cluster.launchers import Launcher
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     COMMAND,
     CONFIRMED_FAULT,
     ON_OTHER_GPUS,

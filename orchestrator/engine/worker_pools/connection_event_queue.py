@@ -7,7 +7,7 @@ from queue import Empty, SimpleQueue
 from typing import NamedTuple, TypeAlias
 
 from ripieno.cluster.worker_connections import Peer
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure, Result
+from ripieno.orchestrator.engine.core.messages import Cause, Failure, Result
 from ripieno.orchestrator.engine.worker_pools.protobuf_conversion import result_from_proto
 from ripieno.protos import ripieno_pb2 as pb
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ripieno.cluster.device_errors import DeviceErrorKind, classify_device_error
-from ripieno.orchestrator.engine.core.event_and_action_types import CONTROL, PREPARE, Cause, Failure, Result, Work
+from ripieno.orchestrator.engine.core.messages import CONTROL, PREPARE, Cause, Failure, Result, Work
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import ENDED, RETIRED_GPU, RUN_TRIAL, STOP_TRIAL
 from ripieno.orchestrator.engine.worker_pools.gpu_retirement import (
     MAX_HARDWARE_FAULTS,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch, Order
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch, Order
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.engine.core import Core

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TypeAlias
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Failure, Ref, Work
+from ripieno.orchestrator.engine.core.messages import Failure, Ref, Work
 from ripieno.orchestrator.errors import RipienoError
 
 Execute: TypeAlias = Callable[[Work], tuple[Mapping[str, Ref], Mapping[str, float]]]

@@ -10,15 +10,7 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    EXPORT,
-    Assignment,
-    Cause,
-    Failure,
-    Ref,
-    Result,
-    Work,
-)
+from ripieno.orchestrator.engine.core.messages import EXPORT, Assignment, Cause, Failure, Ref, Result, Work
 from ripieno.orchestrator.errors import RipienoError
 
 log = structlog.get_logger(__name__)

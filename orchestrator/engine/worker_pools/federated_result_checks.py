@@ -10,7 +10,7 @@ import structlog
 
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure, Result, Work
+from ripieno.orchestrator.engine.core.messages import Cause, Failure, Result, Work
 from ripieno.orchestrator.engine.worker_pools.pending_request_timeouts import OutstandingAssignments
 
 log = structlog.get_logger(__name__)

@@ -20,7 +20,7 @@ from ripieno.cluster.gpu_probe import ProbeResult
 from ripieno.cluster.launchers import Launcher
 from ripieno.cluster.launchers.node_grant import get_grant_channel
 from ripieno.cluster.worker_connections import Peer
-from ripieno.orchestrator.engine.core.event_and_action_types import CAUGHT_ERROR, Cause, Failure
+from ripieno.orchestrator.engine.core.messages import CAUGHT_ERROR, Cause, Failure
 from ripieno.orchestrator.engine.worker_pools.connection_event_queue import PeerJoined, PeerLeft, PeerResult
 from ripieno.orchestrator.engine.worker_pools.gpu_retirement import Finding, GpuRetirement, Location
 

@@ -11,7 +11,7 @@ import structlog
 from ripieno.cluster.launchers import Launcher, Member
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
 from ripieno.cluster.worker_connections import Peer
-from ripieno.orchestrator.engine.core.event_and_action_types import GPUS, HOST, Cause, Failure
+from ripieno.orchestrator.engine.core.messages import GPUS, HOST, Cause, Failure
 
 MAX_ATTEMPTS = 1000
 

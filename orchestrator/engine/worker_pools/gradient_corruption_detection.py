@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import structlog
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     AUDIT,
     AUDIT_MACHINE,
     LEASE,

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from ripieno.cluster.launchers import Member
 from ripieno.cluster.node_memory.kill_reasons import KILLED_BY_RAY, OUT_OF_MEMORY
-from ripieno.orchestrator.engine.core.event_and_action_types import Assignment, Cause, Failure
+from ripieno.orchestrator.engine.core.messages import Assignment, Cause, Failure
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import RUN_TRIAL
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import TypeAlias
 
-from ripieno.orchestrator.engine.core.event_and_action_types import CONTROL, Assignment
+from ripieno.orchestrator.engine.core.messages import CONTROL, Assignment
 from ripieno.orchestrator.engine.core.retry_policy import FIRST_TIMEOUT_FACTOR, MIN_TIMEOUT_S, TIMEOUT_FACTOR
 
 Key: TypeAlias = tuple[int, int]  # work id, attempt

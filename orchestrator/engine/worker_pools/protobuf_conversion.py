@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from ripieno.cluster.text_sanitizing import sanitize_text
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     CONTROL,
     Assignment,
     Cause,

@@ -20,7 +20,7 @@ from ripieno.cluster.worker_connections import Peer
 from ripieno.cluster.worker_connections.chunked_tensor_transfer import SMALL_BYTES
 from ripieno.cluster.worker_connections.federated_site_authentication import Sites
 from ripieno.cluster.worker_connections.grpc_server import SessionServer
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     AGGREGATOR,
     COMMAND,
     CONTROL,

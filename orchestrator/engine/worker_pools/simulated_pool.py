@@ -9,7 +9,7 @@ from heapq import heapify, heappop, heappush
 from math import ceil
 from typing import TypeAlias, cast
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     AGGREGATOR,
     STOP_AFTER,
     Assignment,

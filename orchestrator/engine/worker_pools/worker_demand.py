@@ -6,7 +6,7 @@ from collections.abc import Callable, Set
 from time import monotonic
 from typing import TYPE_CHECKING, NamedTuple
 
-from ripieno.orchestrator.engine.core.event_and_action_types import WORKER, Actions, EventBatch
+from ripieno.orchestrator.engine.core.messages import WORKER, Actions, EventBatch
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.engine.core import Core

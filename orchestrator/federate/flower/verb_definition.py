@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ripieno._shared import behaviors
-from ripieno.orchestrator.engine.core.event_and_action_types import AGGREGATOR, FLOWER_CLIENT, WORKER, Json
+from ripieno.orchestrator.engine.core.messages import AGGREGATOR, FLOWER_CLIENT, WORKER, Json
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.federate.flower.spec_validation import (
     CLIENT_CPUS,

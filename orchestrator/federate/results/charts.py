@@ -7,7 +7,7 @@ from itertools import accumulate
 from math import ceil, nan
 from typing import TYPE_CHECKING
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Row
+from ripieno.orchestrator.engine.core.messages import Row
 from ripieno.orchestrator.federate.results.proxy_summary import KEPT
 from ripieno.orchestrator.runtime.result_files.chart_types import Chart, Heatmap, Series, build_band
 

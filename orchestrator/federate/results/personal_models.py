@@ -7,7 +7,7 @@ from pathlib import Path
 from zipfile import ZipFile
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref
+from ripieno.orchestrator.engine.core.messages import Ref
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, decode, encode
 
 ARCHIVE = "clients.zip"

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 from torch import Tensor, arange, linspace, tensor
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Row
+from ripieno.orchestrator.engine.core.messages import Row
 from ripieno.orchestrator.engine.spaces.trial_score import infer_direction
 from ripieno.orchestrator.federate.natural_partition import label_clients
 from ripieno.orchestrator.federate.results.charts import (

@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from ripieno.orchestrator.engine.core.event_and_action_types import PREPARE, RETRY, WORKER, Json, Work
+from ripieno.orchestrator.engine.core.messages import PREPARE, RETRY, WORKER, Json, Work
 from ripieno.orchestrator.engine.core.quorum_config_requirements import MIN_SITES
 from ripieno.orchestrator.federate.own_training_checks import choose_task_defaults
 from ripieno.orchestrator.federate.sites.allowed_requests import EVALUATION, SECURE_UPDATE, TRAININGS, UPDATE

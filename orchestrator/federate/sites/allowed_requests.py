@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from ripieno.orchestrator.engine.core.event_and_action_types import OPTIONAL, PREPARE, RETRY, Work
+from ripieno.orchestrator.engine.core.messages import OPTIONAL, PREPARE, RETRY, Work
 from ripieno.orchestrator.federate.sites.site_errors import Refusal
 from ripieno.trainers.operations.federate.client_evaluation import ClientEvaluationParams
 from ripieno.trainers.operations.federate.local_client_training import OWN_TRAINING, LocalUpdateParams

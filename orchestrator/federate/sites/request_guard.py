@@ -14,16 +14,7 @@ import msgspec
 from ripieno.cluster.shared_memory import SharedMemoryFull
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
 from ripieno.cluster.worker_connections import WorkerSession
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    OPTIONAL,
-    RESIDUAL,
-    Cause,
-    Failure,
-    Json,
-    Ref,
-    Result,
-    Work,
-)
+from ripieno.orchestrator.engine.core.messages import OPTIONAL, RESIDUAL, Cause, Failure, Json, Ref, Result, Work
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.federate.sites.accepted_spec import SERVERS_OWN, AcceptedWork, flatten_settings, get_round

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from ripieno.orchestrator.engine.core.event_and_action_types import GIVEN, PREPARE, Cause, Failure, Json, Ref, Work
+from ripieno.orchestrator.engine.core.messages import GIVEN, PREPARE, Cause, Failure, Json, Ref, Work
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.federate.sites.allowed_requests import UPDATE

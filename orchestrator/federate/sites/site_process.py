@@ -12,7 +12,7 @@ from tempfile import gettempdir
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_cell, sanitize_text
 from ripieno.cluster.worker_connections import EngineGone, Refused, WorkerSession
 from ripieno.cluster.worker_connections.federated_site_authentication import DECLINED, make_site_credentials
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause
+from ripieno.orchestrator.engine.core.messages import Cause
 from ripieno.orchestrator.engine.storage.run_folder import SHARED_PREFIX
 from ripieno.orchestrator.federate.sites.accepted_spec import (
     AcceptedWork,

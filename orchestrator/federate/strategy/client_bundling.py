@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Counts, Place, WorkResult
+from ripieno.orchestrator.engine.core.messages import Counts, Place, WorkResult
 from ripieno.orchestrator.runtime.strategy.worker_operation_request import WorkRequest
 
 BUNDLE = "local_update_bundle"

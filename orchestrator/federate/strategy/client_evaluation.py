@@ -9,15 +9,7 @@ from statistics import median
 
 from msgspec import Struct
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    OPTIONAL,
-    Cause,
-    Counts,
-    Json,
-    Place,
-    Ref,
-    WorkResult,
-)
+from ripieno.orchestrator.engine.core.messages import OPTIONAL, Cause, Counts, Json, Place, Ref, WorkResult
 from ripieno.orchestrator.federate.strategy.settings_and_metrics import (
     MAX_NAMES,
     METRIC,

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure
+from ripieno.orchestrator.engine.core.messages import Cause, Failure
 
 MAX_NAMED = 20  # clients listed by name; the rest are only counted
 MAX_REASON_CHARS = 300  # maximum characters of a reason

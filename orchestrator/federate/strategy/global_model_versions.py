@@ -10,17 +10,7 @@ from typing import Protocol
 from msgspec import UNSET, Struct, UnsetType, field
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    AGGREGATOR,
-    NONE,
-    Counts,
-    Json,
-    Model,
-    Place,
-    Ref,
-    Row,
-    WorkResult,
-)
+from ripieno.orchestrator.engine.core.messages import AGGREGATOR, NONE, Counts, Json, Model, Place, Ref, Row, WorkResult
 from ripieno.orchestrator.engine.spaces.trial_score import Mode
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.federate.strategy.client_evaluation import EVALUATE_CLIENT, ClientEvaluation

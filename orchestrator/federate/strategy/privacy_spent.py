@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from msgspec import Struct
 
-from ripieno.orchestrator.engine.core.event_and_action_types import WITHHELD
+from ripieno.orchestrator.engine.core.messages import WITHHELD
 
 CLIPPED = "clipped_samples"
 """The metric that marks a DP-SGD update: the fraction of per-sample gradients that were clipped."""

@@ -8,7 +8,7 @@ from random import Random
 
 from msgspec import Struct, field
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     AGGREGATOR,
     NONE,
     Counts,

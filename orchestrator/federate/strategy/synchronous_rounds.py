@@ -10,7 +10,7 @@ from random import Random
 
 from msgspec import Struct, field
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     NONE,
     REMOTE,
     RETRY,
@@ -25,12 +25,7 @@ from ripieno.orchestrator.engine.core.event_and_action_types import (
     WorkResult,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.federate.strategy.client_bundling import (
-    BUNDLE,
-    ClientBundling,
-    pack_requests,
-    unpack_result,
-)
+from ripieno.orchestrator.federate.strategy.client_bundling import BUNDLE, ClientBundling, pack_requests, unpack_result
 from ripieno.orchestrator.federate.strategy.client_sampling import (
     ClientPopulation,
     sample_next_available,

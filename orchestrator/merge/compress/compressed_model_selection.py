@@ -10,7 +10,7 @@ from typing import Any
 from msgspec import Struct, field
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     NONE,
     Counts,
     Model,

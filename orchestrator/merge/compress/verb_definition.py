@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from ripieno.orchestrator.engine.core.event_and_action_types import WORKER, Json
+from ripieno.orchestrator.engine.core.messages import WORKER, Json
 from ripieno.orchestrator.merge.compress.compressed_model_selection import Compression, CompressionSettings
 from ripieno.orchestrator.merge.compress.preflight_checks import (
     check_compress,

@@ -8,7 +8,7 @@ from math import isclose
 from msgspec import Struct
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     NONE,
     Counts,
     Failure,

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref
+from ripieno.orchestrator.engine.core.messages import Ref
 from ripieno.orchestrator.engine.storage.safe_file_writes import sync_folder
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.trainers.tabular_files.prediction_table import decode_table

@@ -11,7 +11,7 @@ from typing import Any
 from msgspec import Struct, field
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     NONE,
     OPTIONAL,
     Counts,
@@ -34,12 +34,7 @@ from ripieno.orchestrator.merge.strategy.candidate_model import (
 from ripieno.orchestrator.merge.strategy.greedy_soup import GreedySoup
 from ripieno.orchestrator.merge.strategy.merge_hyperparameter_search import OptionSearch
 from ripieno.orchestrator.merge.strategy.merge_settings import MergeSettings
-from ripieno.orchestrator.merge.strategy.model_similarity_diagnostics import (
-    AFTER,
-    BEFORE,
-    COSINES,
-    MergeDiagnostics,
-)
+from ripieno.orchestrator.merge.strategy.model_similarity_diagnostics import AFTER, BEFORE, COSINES, MergeDiagnostics
 from ripieno.orchestrator.merge.strategy.source_models import Sources
 from ripieno.orchestrator.runtime.strategy.model_evaluation import EVALUATIONS, Evaluation
 

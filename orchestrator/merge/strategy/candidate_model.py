@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from ripieno.orchestrator.engine.core.event_and_action_types import NONE, Ref, WorkResult
+from ripieno.orchestrator.engine.core.messages import NONE, Ref, WorkResult
 from ripieno.orchestrator.engine.spaces.merge_search_space import resolve_options
 from ripieno.orchestrator.merge.strategy.merge_settings import (
     EQUAL_ENSEMBLE,

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from math import ceil
 from typing import Any
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
+from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.spaces.search_space import Space
 from ripieno.orchestrator.merge.strategy.candidate_model import MergeEntry
 from ripieno.orchestrator.search.methods.duplicate_trial_avoidance import Proposals

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref, WorkResult
+from ripieno.orchestrator.engine.core.messages import Ref, WorkResult
 from ripieno.orchestrator.merge.strategy.candidate_model import MergeEntry
 from ripieno.orchestrator.merge.strategy.source_models import MergeRequest
 

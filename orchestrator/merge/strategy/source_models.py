@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
-from ripieno.orchestrator.engine.core.event_and_action_types import GIVEN, NONE, Ref, WorkResult
+from ripieno.orchestrator.engine.core.messages import GIVEN, NONE, Ref, WorkResult
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.merge.strategy.candidate_model import MergeEntry, make_entry
 from ripieno.orchestrator.merge.strategy.merge_settings import MergeSettings

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch, Result, Row
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch, Result, Row
 from ripieno.orchestrator.engine.journal.records import Started
 
 LIBRARIES = re.compile(r"/lib(64)?/python3[.\d]*(\.zip|/lib-dynload)?$|/(site|dist)-packages(/|$)")

@@ -15,7 +15,7 @@ import torch
 from safetensors.torch import save_model
 
 from ripieno._shared.behaviors import BEHAVIOR
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref
+from ripieno.orchestrator.engine.core.messages import Ref
 from ripieno.orchestrator.engine.journal.snapshots import Snapshots
 from ripieno.orchestrator.engine.storage.file_store import Storage
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder, locate_part

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core import Core
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Result
 from ripieno.orchestrator.engine.core.journaled_choices import CONFIG, POLICY
+from ripieno.orchestrator.engine.core.messages import EventBatch, Result
 from ripieno.orchestrator.engine.journal.records import Ended
 from ripieno.orchestrator.engine.journal.snapshots import RestorePoint
 from ripieno.orchestrator.spec import Spec

@@ -9,11 +9,7 @@ from pathlib import Path
 from ray import tune
 
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.orchestrator.engine.storage.tune_records import (
-    TuneExperimentRecord,
-    load_record,
-    unpack_trial,
-)
+from ripieno.orchestrator.engine.storage.tune_records import TuneExperimentRecord, load_record, unpack_trial
 from ripieno.orchestrator.runs.lifecycle.advisor_attachment import read_given_bytes, restore_advisor
 from ripieno.orchestrator.runtime.models.stored_trials import read_stored_trials
 from ripieno.orchestrator.search.trials.advisor_handover import ADVISOR

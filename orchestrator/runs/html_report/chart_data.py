@@ -8,16 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    CONTROL,
-    RANK,
-    Actions,
-    Cause,
-    Counts,
-    EventBatch,
-    Joined,
-    Left,
-)
+from ripieno.orchestrator.engine.core.messages import CONTROL, RANK, Actions, Cause, Counts, EventBatch, Joined, Left
 from ripieno.orchestrator.engine.journal.stored_statistics import decode_statistics
 from ripieno.orchestrator.runs.replay.live_journal_reader import JournalFollower
 from ripieno.orchestrator.runs.replay.stored_run_reader import read_run

@@ -15,7 +15,7 @@ from typing import Any
 from safetensors.numpy import load
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Pool, Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import GIVEN, Ref
+from ripieno.orchestrator.engine.core.messages import GIVEN, Ref
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import PICKLE
 from ripieno.orchestrator.engine.journal.records import Kept
 from ripieno.orchestrator.engine.storage.file_store import Storage

@@ -10,7 +10,7 @@ from functools import partial
 
 from ripieno._shared.run_logging import log_scope, log_to
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
 from ripieno.orchestrator.engine.storage.user_logged_data import UserLog
 from ripieno.orchestrator.runs.lifecycle.final_status_reporting import RunEnd
 from ripieno.orchestrator.runs.lifecycle.run_storage_handles import OpenRun

@@ -8,7 +8,7 @@ from shutil import rmtree
 
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Observer
-from ripieno.orchestrator.engine.core.event_and_action_types import NO_ACTIONS, Actions, EventBatch, Result
+from ripieno.orchestrator.engine.core.messages import NO_ACTIONS, Actions, EventBatch, Result
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import SAVED
 from ripieno.orchestrator.engine.journal.records import Kept
 from ripieno.orchestrator.engine.storage.checkpoint_folders import CheckpointFolders

@@ -15,7 +15,7 @@ import structlog
 from ripieno._shared import behaviors
 from ripieno.cluster.mmap_cache import drop_pages, iter_pieces
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     AGGREGATOR,
     EXPORT,
     PREVIOUS,

@@ -7,7 +7,7 @@ import time
 import structlog
 
 from ripieno._shared.code_importer import CodeCopy, read_manifest
-from ripieno.orchestrator.engine.core.event_and_action_types import FIND_PORT, Actions, EventBatch
+from ripieno.orchestrator.engine.core.messages import FIND_PORT, Actions, EventBatch
 from ripieno.orchestrator.engine.storage.code_copies import (
     CodeDamaged,
     copy_folders,

@@ -17,15 +17,7 @@ import msgspec
 from ripieno.cluster.launchers.node_grant import decode_grant, get_grant_channel
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.orchestrator.engine.core.engine_interfaces import Observer
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    GPUS,
-    HOST,
-    Actions,
-    EventBatch,
-    Joined,
-    Left,
-    Result,
-)
+from ripieno.orchestrator.engine.core.messages import GPUS, HOST, Actions, EventBatch, Joined, Left, Result
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.worker_pools.command_hang_detection import UNSAVED
 from ripieno.orchestrator.engine.worker_pools.remote_pool import RemotePool

@@ -20,15 +20,7 @@ from ripieno._shared.run_logging import log_to
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.orchestrator.engine.core.engine_interfaces import Observer, Pool
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    ADDRESS,
-    FIND_PORT,
-    PREPARE,
-    Cause,
-    Failure,
-    Ref,
-    Work,
-)
+from ripieno.orchestrator.engine.core.messages import ADDRESS, FIND_PORT, PREPARE, Cause, Failure, Ref, Work
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.user_logged_data import UserLog
@@ -60,11 +52,7 @@ from ripieno.orchestrator.runtime.user_code.callback_api import Callback
 from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.runtime.workers.work_item_execution import classify_error
 from ripieno.orchestrator.runtime.workers.worker_process_setup import GPU
-from ripieno.orchestrator.scripts.launch.environment import (
-    CommandSettings,
-    build_environments,
-    expand_arguments,
-)
+from ripieno.orchestrator.scripts.launch.environment import CommandSettings, build_environments, expand_arguments
 from ripieno.orchestrator.scripts.launch.script_hooks import add_script_hooks
 from ripieno.orchestrator.search.trials.search_trial_worker import make_debug_executor
 from ripieno.orchestrator.spec import Spec

@@ -14,7 +14,8 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Journal, Observer, Pool, Values
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.journaled_choices import REPEAT
+from ripieno.orchestrator.engine.core.messages import (
     GRACE,
     NO_ACTIONS,
     Actions,
@@ -27,7 +28,6 @@ from ripieno.orchestrator.engine.core.event_and_action_types import (
     Ref,
     Result,
 )
-from ripieno.orchestrator.engine.core.journaled_choices import REPEAT
 from ripieno.orchestrator.engine.journal.records import Kept, Snapshot
 from ripieno.orchestrator.engine.journal.snapshots import to_json
 from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import (

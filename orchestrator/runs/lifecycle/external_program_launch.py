@@ -14,7 +14,7 @@ import structlog
 
 from ripieno.cluster.launchers import Member
 from ripieno.cluster.worker_connections import SessionCredentials
-from ripieno.orchestrator.engine.core.event_and_action_types import WORKER
+from ripieno.orchestrator.engine.core.messages import WORKER
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.storage.file_store import Storage
 from ripieno.orchestrator.engine.storage.mlflow_uris import REGISTRY_VARIABLE, make_absolute

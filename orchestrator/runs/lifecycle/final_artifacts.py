@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import Row
+from ripieno.orchestrator.engine.core.messages import Row
 from ripieno.orchestrator.engine.journal.snapshots import RUN_START
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.errors import RipienoError, RunFailed

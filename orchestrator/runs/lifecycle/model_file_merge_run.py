@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping, Sequence
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Observer
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch, Row
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch, Row
 from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.merge.results.tables import find_source_lineage
 from ripieno.orchestrator.merge.streaming_merge_plan import build_merge_plan, compute_merge_digest, get_file_digests

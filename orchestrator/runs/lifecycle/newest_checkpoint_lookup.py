@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref, is_resident
+from ripieno.orchestrator.engine.core.messages import Ref, is_resident
 from ripieno.orchestrator.engine.journal.snapshots import RestorePoint, Snapshots
 from ripieno.orchestrator.engine.storage.file_store import Storage
 from ripieno.orchestrator.engine.storage.run_folder import locate_part

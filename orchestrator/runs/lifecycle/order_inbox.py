@@ -9,7 +9,7 @@ from threading import Event, Thread
 import structlog
 
 from ripieno.orchestrator.engine.core import Core
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch, Order
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch, Order
 from ripieno.orchestrator.engine.storage.order_files import read_orders, write_answer
 from ripieno.orchestrator.runs.lifecycle.run_storage_handles import OpenRun
 

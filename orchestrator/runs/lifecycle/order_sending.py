@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Answer, Order
+from ripieno.orchestrator.engine.core.messages import Answer, Order
 from ripieno.orchestrator.engine.storage.order_files import create_order, read_answer, read_orders, write_order
 from ripieno.orchestrator.engine.storage.run_lookup import find_run_anywhere
 from ripieno.orchestrator.errors import OrderRefused

@@ -11,16 +11,7 @@ from functools import cached_property
 import structlog
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    AGGREGATOR,
-    CONTROL,
-    RESIDENT,
-    Cause,
-    Failure,
-    Place,
-    Ref,
-    Work,
-)
+from ripieno.orchestrator.engine.core.messages import AGGREGATOR, CONTROL, RESIDENT, Cause, Failure, Place, Ref, Work
 from ripieno.orchestrator.engine.worker_pools.executor_interface import ONLY_OUTPUTS, Execute, WorkFailed
 from ripieno.orchestrator.engine.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.spec import Spec

@@ -8,7 +8,7 @@ from itertools import islice
 import structlog
 
 from ripieno.orchestrator.engine.core import Core
-from ripieno.orchestrator.engine.core.event_and_action_types import DEVICE, WORKER, Ref, is_restored
+from ripieno.orchestrator.engine.core.messages import DEVICE, WORKER, Ref, is_restored
 from ripieno.orchestrator.engine.journal.code_version import get_code_version
 from ripieno.orchestrator.engine.journal.records import Ended
 from ripieno.orchestrator.engine.journal.snapshots import RestorePoint

@@ -14,7 +14,7 @@ import structlog
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Observer, Pool, Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import DEVICE, TRACKING, Actions, EventBatch
+from ripieno.orchestrator.engine.core.messages import DEVICE, TRACKING, Actions, EventBatch
 from ripieno.orchestrator.engine.journal.backup import read_backup_record
 from ripieno.orchestrator.engine.journal.code_version import get_code_version
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from ripieno.cluster.mmap_cache import drop_pages, iter_pieces
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.shared_memory_cleanup import reap
-from ripieno.orchestrator.engine.core.event_and_action_types import GIVEN, Ref
+from ripieno.orchestrator.engine.core.messages import GIVEN, Ref
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.journal.snapshots import Snapshots

@@ -7,7 +7,7 @@ from typing import Protocol
 
 import structlog
 
-from ripieno.orchestrator.engine.core.event_and_action_types import COMMAND, FIND_PORT, Actions, EventBatch
+from ripieno.orchestrator.engine.core.messages import COMMAND, FIND_PORT, Actions, EventBatch
 
 _log = structlog.get_logger()
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, cast
 import structlog
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.trial_log import TrialLogWriter, TrialUpdate
 from ripieno.orchestrator.errors import RunFailed

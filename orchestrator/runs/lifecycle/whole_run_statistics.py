@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
 from ripieno.orchestrator.engine.journal.records import Snapshot
 from ripieno.orchestrator.engine.journal.snapshots import RestorePoint
 from ripieno.orchestrator.engine.journal.stored_statistics import decode_statistics, encode_statistics

@@ -9,7 +9,7 @@ from typing import NoReturn
 import structlog
 
 from ripieno.orchestrator.engine.core import Core
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch
+from ripieno.orchestrator.engine.core.messages import EventBatch
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.engine.worker_pools.remote_pool import TRANSIENT, RemotePool
 from ripieno.orchestrator.errors import RunFailed

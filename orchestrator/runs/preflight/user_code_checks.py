@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from ripieno.cluster.device_errors import may_be_device_fault
 from ripieno.cluster.forkserver import Child, ChildEnded, ForkServer, ForkServerUnavailable
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause
+from ripieno.orchestrator.engine.core.messages import Cause
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.runs.preflight.check_environment import check_user_code, check_without_task

@@ -8,7 +8,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Joined, Left, Result
+from ripieno.orchestrator.engine.core.messages import EventBatch, Joined, Left, Result
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.storage.rejected_connection_log import read_rejections
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder

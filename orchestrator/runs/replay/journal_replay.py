@@ -8,14 +8,7 @@ from pathlib import Path
 
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Journal, Observer, Values
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    NO_ACTIONS,
-    Actions,
-    ClosedRound,
-    DecisionRecord,
-    EventBatch,
-    Row,
-)
+from ripieno.orchestrator.engine.core.messages import NO_ACTIONS, Actions, ClosedRound, DecisionRecord, EventBatch, Row
 from ripieno.orchestrator.engine.journal.code_version import CodeVersion, get_code_version
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Ended, Kept, Record, Resumed, Snapshot, Started

@@ -9,7 +9,7 @@ from time import monotonic
 from typing import Generic, TypeVar
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Observer
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch
+from ripieno.orchestrator.engine.core.messages import EventBatch
 from ripieno.orchestrator.engine.journal.records import Ended, Record, Resumed
 from ripieno.orchestrator.engine.journal.snapshots import Snapshots
 from ripieno.orchestrator.errors import DecisionMismatch, RunFailed

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
-from ripieno.orchestrator.engine.core.event_and_action_types import GIVEN, Event, Ref, Result, Work
+from ripieno.orchestrator.engine.core.messages import GIVEN, Event, Ref, Result, Work
 from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import make_reproducible
 from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute
 from ripieno.orchestrator.errors import ValueMissing

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from ripieno._shared.code_importer import CodeCopy, SourceFiles
-from ripieno.orchestrator.engine.core.event_and_action_types import Event, EventBatch, Failure, Result
+from ripieno.orchestrator.engine.core.messages import Event, EventBatch, Failure, Result
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.journal.records import Ended, Record, Started
 from ripieno.orchestrator.engine.storage.code_copies import find_latest_version

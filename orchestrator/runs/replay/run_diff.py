@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
+from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.runs.replay.run_status import read_status
 from ripieno.orchestrator.runs.replay.stored_run_reader import read_run

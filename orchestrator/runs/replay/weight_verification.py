@@ -16,15 +16,7 @@ from ripieno._shared import behaviors
 from ripieno.cluster.gpu_count_and_ip import count_local_gpus
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    DEVICE,
-    WORKER,
-    Actions,
-    EventBatch,
-    Joined,
-    Ref,
-    Work,
-)
+from ripieno.orchestrator.engine.core.messages import DEVICE, WORKER, Actions, EventBatch, Joined, Ref, Work
 from ripieno.orchestrator.engine.journal.code_version import CodeVersion, get_code_version
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Ended, Started

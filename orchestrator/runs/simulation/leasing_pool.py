@@ -9,7 +9,7 @@ from functools import partial
 from math import inf
 from typing import cast
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     CONTROL,
     JOIN,
     LEASE,

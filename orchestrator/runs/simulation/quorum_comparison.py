@@ -7,7 +7,7 @@ from functools import partial
 from math import inf
 
 from ripieno.orchestrator.engine.components import get_needs
-from ripieno.orchestrator.engine.core.event_and_action_types import NO_TIMEOUT_S
+from ripieno.orchestrator.engine.core.messages import NO_TIMEOUT_S
 from ripieno.orchestrator.runs.lifecycle.engine_event_loop import freeze_gc
 from ripieno.orchestrator.runs.simulation.cluster_assumptions import Assumptions, CannotSimulate, parse_slow
 from ripieno.orchestrator.runs.simulation.latency_and_failure_scenario import Scenario, build_scenario

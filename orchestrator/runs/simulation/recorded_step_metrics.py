@@ -8,7 +8,7 @@ from math import sqrt
 from statistics import fmean
 from typing import NamedTuple, cast
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions
+from ripieno.orchestrator.engine.core.messages import Actions
 
 
 class Step(NamedTuple):

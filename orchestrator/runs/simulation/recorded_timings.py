@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch, GradientTimes
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch, GradientTimes
 from ripieno.orchestrator.engine.worker_pools.latency_models import Latency, Model, Trace
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.runs.replay.journal_replay import replay_actions

@@ -11,7 +11,7 @@ from typing import Any, Protocol, TypeAlias
 
 import numpy as np
 
-from ripieno.orchestrator.engine.core.event_and_action_types import RESIDENT, Ref, Row, Work, make_resident_ref
+from ripieno.orchestrator.engine.core.messages import RESIDENT, Ref, Row, Work, make_resident_ref
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.worker_pools.latency_models import MIN_UNIFORM, hash_to_uniform
 from ripieno.orchestrator.runs.simulation.noisy_quadratic_model import Curve

@@ -9,14 +9,7 @@ from itertools import pairwise
 from math import inf, isfinite
 from typing import NamedTuple
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    WORKER,
-    Actions,
-    Counts,
-    EventBatch,
-    GradientTimes,
-    Result,
-)
+from ripieno.orchestrator.engine.core.messages import WORKER, Actions, Counts, EventBatch, GradientTimes, Result
 from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import find_live_refs
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.engine.worker_pools.latency_models import Latency

@@ -8,7 +8,7 @@ from statistics import median
 from time import perf_counter
 
 from ripieno.orchestrator.engine.components import make_quorum
-from ripieno.orchestrator.engine.core.event_and_action_types import Work
+from ripieno.orchestrator.engine.core.messages import Work
 from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import find_live_refs
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed

@@ -12,28 +12,13 @@ from math import inf
 from typing import NamedTuple, Protocol, cast
 
 from ripieno._shared.ballots import Counted, Rule
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    FAILED_BLOCK,
-    RESIDENT,
-    RETRY,
-    Cause,
-    Counts,
-    Failure,
-    Ref,
-    Work,
-)
+from ripieno.orchestrator.engine.core.messages import FAILED_BLOCK, RESIDENT, RETRY, Cause, Counts, Failure, Ref, Work
 from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute, WorkFailed
 from ripieno.orchestrator.engine.worker_pools.latency_models import Latency, hash_to_uniform
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import NON_FINITE, Faults
 from ripieno.orchestrator.runs.simulation.virtual_votes import VirtualPass, VirtualVotes
 from ripieno.orchestrator.train.strategy.balanced_dealing import Costs
-from ripieno.orchestrator.train.strategy.lease_messages import (
-    CONNECTED,
-    DIFFERS,
-    FAILED_STEP,
-    ID_BITS,
-    encode_message,
-)
+from ripieno.orchestrator.train.strategy.lease_messages import CONNECTED, DIFFERS, FAILED_STEP, ID_BITS, encode_message
 from ripieno.orchestrator.train.strategy.lease_steps import LeaseSteps, select_statistics
 from ripieno.orchestrator.train.strategy.process_group_membership import ABSENT
 from ripieno.orchestrator.train.strategy.step_replay_log import SUMMED

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from ripieno._shared.ballots import Ballot, Gradient, Note, Position, Rule, Votes, is_met
-from ripieno.orchestrator.engine.core.event_and_action_types import Failure, Late, Work
+from ripieno.orchestrator.engine.core.messages import Failure, Late, Work
 from ripieno.trainers.errors import ExchangeAborted, ReplicasDiffer
 
 FINISHED = {"finished": 1.0}

@@ -6,15 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    CONTROL,
-    Actions,
-    Counts,
-    EventBatch,
-    Joined,
-    Left,
-    Result,
-)
+from ripieno.orchestrator.engine.core.messages import CONTROL, Actions, Counts, EventBatch, Joined, Left, Result
 from ripieno.orchestrator.runs.statistics.run_statistics import Summary
 from ripieno.orchestrator.runtime.summary.late_worker_results import Answer, Verdict
 from ripieno.orchestrator.runtime.summary.run_outcome_types import WorkerStats

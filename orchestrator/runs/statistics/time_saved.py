@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     RETRY,
     Actions,
     ClosedRound,

@@ -12,7 +12,7 @@ from typing import Self, TypeAlias
 
 import structlog
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, DecisionRecord, EventBatch, Row
+from ripieno.orchestrator.engine.core.messages import Actions, DecisionRecord, EventBatch, Row
 from ripieno.orchestrator.runs.terminal.progress_statistics import Frame, ProgressTracker
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
 

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from ripieno.orchestrator.engine.core.event_and_action_types import DecisionRecord, Row
+from ripieno.orchestrator.engine.core.messages import DecisionRecord, Row
 from ripieno.orchestrator.runs.terminal.progress_statistics import Frame
 from ripieno.orchestrator.text_formatting import format_count, format_duration, format_metric, format_progress
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, Counts, WorkResult
+from ripieno.orchestrator.engine.core.messages import Actions, Counts, WorkResult
 from ripieno.orchestrator.federate.strategy.client_bundling import BUNDLE, unpack_result
 from ripieno.orchestrator.federate.strategy.settings_and_metrics import METRIC
 from ripieno.orchestrator.federate.strategy.synchronous_rounds import list_clients, split_client_results

@@ -17,13 +17,7 @@ from ripieno.orchestrator.runs.web_ui.blocks import Cell, Heading, Link, Notice,
 from ripieno.orchestrator.runs.web_ui.page_url import PageUrl, link_run
 from ripieno.orchestrator.runs.web_ui.run_data_cache import READ_S, RunObserver, Source
 from ripieno.orchestrator.runs.web_ui.run_index import RunRecord, find_metric_direction
-from ripieno.orchestrator.runs.web_ui.tables import (
-    Column,
-    build_search,
-    build_sorted_table,
-    format_age,
-    search_items,
-)
+from ripieno.orchestrator.runs.web_ui.tables import Column, build_search, build_sorted_table, format_age, search_items
 from ripieno.orchestrator.text_formatting import (
     format_count,
     format_duration,

@@ -10,7 +10,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from ripieno.cluster.text_sanitizing import redact, sanitize_text
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, EventBatch, Result
+from ripieno.orchestrator.engine.core.messages import Cause, EventBatch, Result
 from ripieno.orchestrator.engine.journal.reader import JournalReader, list_segments
 from ripieno.orchestrator.engine.journal.records import Resumed
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder

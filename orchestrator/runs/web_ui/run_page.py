@@ -50,11 +50,7 @@ from ripieno.orchestrator.runs.web_ui.run_data_cache import READ_S, RunObserver,
 from ripieno.orchestrator.runs.web_ui.run_logs import collect_logs, explain_failure
 from ripieno.orchestrator.runs.web_ui.search_trials import Trials
 from ripieno.orchestrator.runs.web_ui.tables import Column, build_table, format_age
-from ripieno.orchestrator.runs.web_ui.worker_tables import (
-    build_lost_ranks,
-    build_worker_sections,
-    describe_stragglers,
-)
+from ripieno.orchestrator.runs.web_ui.worker_tables import build_lost_ranks, build_worker_sections, describe_stragglers
 from ripieno.orchestrator.runtime.models.trial_table_rows import TRIALS
 from ripieno.orchestrator.runtime.result_files.chart_types import Chart
 from ripieno.orchestrator.runtime.result_files.run_id_file import load_run_url

@@ -30,14 +30,7 @@ from ripieno.orchestrator.runs.html_report.html_templates import HERE as REPORT
 from ripieno.orchestrator.runs.web_ui.blocks import Heading, PageContent, SignIn
 from ripieno.orchestrator.runs.web_ui.event_stream import stream_events
 from ripieno.orchestrator.runs.web_ui.page_url import link_run
-from ripieno.orchestrator.runs.web_ui.rendering import (
-    PAGES,
-    TEMPLATES,
-    View,
-    render_content,
-    render_error,
-    render_view,
-)
+from ripieno.orchestrator.runs.web_ui.rendering import PAGES, TEMPLATES, View, render_content, render_error, render_view
 from ripieno.orchestrator.runs.web_ui.run_data_cache import Source
 from ripieno.orchestrator.runs.web_ui.security import Authenticator, SecurityMiddleware, is_local
 

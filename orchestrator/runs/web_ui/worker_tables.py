@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from statistics import median_low
 from typing import NamedTuple
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause
+from ripieno.orchestrator.engine.core.messages import Cause
 from ripieno.orchestrator.runs.html_report.chart_data import LostRank
 from ripieno.orchestrator.runs.lifecycle.waiting_report import explain_waiting
 from ripieno.orchestrator.runs.statistics.time_saved import estimate_time_saved

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ripieno.orchestrator.engine.core.event_and_action_types import PREVIOUS
+from ripieno.orchestrator.engine.core.messages import PREVIOUS
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.storage.file_store import Storage
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder, locate_part

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy, Values
-from ripieno.orchestrator.engine.core.event_and_action_types import Row
+from ripieno.orchestrator.engine.core.messages import Row
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.runtime.result_files.final_results_payload import ChildRun, ParentRun
 from ripieno.orchestrator.spec import Spec

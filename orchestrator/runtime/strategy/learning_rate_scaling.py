@@ -7,8 +7,8 @@ from math import ceil, log, sqrt
 from statistics import fmean
 from typing import Literal
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
 from ripieno.orchestrator.engine.core.journaled_choices import NUMBER, recall
+from ripieno.orchestrator.engine.core.messages import Json
 
 SGD_LIKE = ("sgd", "asgd")
 """Optimizers whose step is proportional to the gradient."""

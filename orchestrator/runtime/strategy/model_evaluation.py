@@ -10,7 +10,7 @@ from math import nan
 
 from msgspec import Struct
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Counts, Failure, Json, Place, Ref, Row, WorkResult
+from ripieno.orchestrator.engine.core.messages import Counts, Failure, Json, Place, Ref, Row, WorkResult
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.runtime.strategy.worker_operation_request import WorkRequest
 

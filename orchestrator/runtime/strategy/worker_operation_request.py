@@ -5,16 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    AGGREGATOR,
-    GIVEN,
-    Counts,
-    Json,
-    Late,
-    Place,
-    Ref,
-    Work,
-)
+from ripieno.orchestrator.engine.core.messages import AGGREGATOR, GIVEN, Counts, Json, Late, Place, Ref, Work
 
 START = Ref(f"{GIVEN}start")
 """Pretrained weights, as a state dict."""

@@ -4,14 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    PREPARE,
-    Actions,
-    Assignment,
-    Cause,
-    EventBatch,
-    Result,
-)
+from ripieno.orchestrator.engine.core.messages import PREPARE, Actions, Assignment, Cause, EventBatch, Result
 
 GRADIENTS = ("gradient", "local_steps")
 STOPPED = (Cause.CANCELLED, Cause.TIMEOUT)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import Json, Model
+from ripieno.orchestrator.engine.core.messages import Json, Model
 from ripieno.orchestrator.runtime.result_files.final_results_payload import ChildSource
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ripieno.orchestrator.engine.core.event_and_action_types import COST, LOADING, Json
+from ripieno.orchestrator.engine.core.messages import COST, LOADING, Json
 from ripieno.orchestrator.runtime.workers.work_item_execution import RunOperation
 from ripieno.trainers import Context, Tensors
 from ripieno.trainers.operations.operation_interface import Outputs

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.engine.core.event_and_action_types import PREPARE, WITHHELD, Json, Result, Work
+from ripieno.orchestrator.engine.core.messages import PREPARE, WITHHELD, Json, Result, Work
 from ripieno.trainers.errors import ValueDamaged
 from ripieno.trainers.operations.federate.client_evaluation import MAX_METRICS, METRIC
 from ripieno.trainers.operations.federate.local_client_training import CLIPPED, OWN_TRAINING, get_update_schema

@@ -12,7 +12,7 @@ from ripieno._shared import behaviors
 from ripieno.cluster.certificates import CertificateInvalid, load_server
 from ripieno.cluster.worker_connections import Address, AddressInvalid
 from ripieno.cluster.worker_connections.federated_site_authentication import Sites
-from ripieno.orchestrator.engine.core.event_and_action_types import WORKER
+from ripieno.orchestrator.engine.core.messages import WORKER
 from ripieno.orchestrator.engine.storage.rejected_connection_log import RejectionLog
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import NoPlace

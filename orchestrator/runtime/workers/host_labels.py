@@ -3,7 +3,7 @@
 from socket import gethostname
 
 from ripieno.cluster.gpu_visibility import read_visible_gpus
-from ripieno.orchestrator.engine.core.event_and_action_types import GPUS, HOST
+from ripieno.orchestrator.engine.core.messages import GPUS, HOST
 
 
 def describe_host() -> dict[str, str]:

@@ -8,14 +8,7 @@ from pkgutil import resolve_name
 from typing import Any
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    AGGREGATOR,
-    LEASE,
-    RESIDENT,
-    Ref,
-    Work,
-    make_resident_ref,
-)
+from ripieno.orchestrator.engine.core.messages import AGGREGATOR, LEASE, RESIDENT, Ref, Work, make_resident_ref
 from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 from ripieno.orchestrator.runtime.user_code.working_directory import isolate_user_code

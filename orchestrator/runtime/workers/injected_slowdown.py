@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 
-from ripieno.orchestrator.engine.core.event_and_action_types import STOP_AFTER, Ref, Work
+from ripieno.orchestrator.engine.core.messages import STOP_AFTER, Ref, Work
 from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute
 
 SLEEP_S = 0.01  # interval between checks for an interrupt

@@ -16,7 +16,7 @@ from ripieno._shared.code_importer import follow_import_path
 from ripieno.cluster.child_process_entry_points import make_pythonpath_env
 from ripieno.cluster.connected_command import connect_to_parent, start_connected
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure
+from ripieno.orchestrator.engine.core.messages import Cause, Failure
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.runtime.workers.output_capture import attach_to_run
 from ripieno.orchestrator.runtime.workers.trial_forking import finish_fork

@@ -15,7 +15,7 @@ import msgspec
 from ripieno.cluster.peer_host_connections import connect_to_peer, get_local_address, get_peer_hosts
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Ref, Work
+from ripieno.orchestrator.engine.core.messages import Cause, Ref, Work
 from ripieno.orchestrator.engine.storage.run_folder import get_shared_memory_path
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute, WorkFailed

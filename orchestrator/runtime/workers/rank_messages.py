@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure, Ref
+from ripieno.orchestrator.engine.core.messages import Cause, Failure, Ref
 from ripieno.orchestrator.runtime.workers.worker_process_setup import TaskSettings
 
 ENTRY = "ripieno.orchestrator.runtime.workers.rank_process:serve"

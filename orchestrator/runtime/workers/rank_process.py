@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.engine.core.event_and_action_types import Json, Ref, Work
+from ripieno.orchestrator.engine.core.messages import Json, Ref, Work
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.tensor_store.tiered_store import PreallocatedTensors
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed

@@ -33,7 +33,7 @@ from ripieno.cluster.launchers.node_grant import get_grant_channel
 from ripieno.cluster.launchers.node_labels import NODE_ID
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections import WorkerSession
-from ripieno.orchestrator.engine.core.event_and_action_types import DEVICE, WORKER, Cause, Failure, Json, Ref, Work
+from ripieno.orchestrator.engine.core.messages import DEVICE, WORKER, Cause, Failure, Json, Ref, Work
 from ripieno.orchestrator.engine.storage.run_folder import get_shared_memory_path
 from ripieno.orchestrator.engine.storage.user_code_archive import pack_code
 from ripieno.orchestrator.engine.worker_pools.connection_event_queue import PeerJoined, PeerLeft, PeerResult

@@ -20,7 +20,7 @@ from ripieno.cluster.device_errors import find_device_error, is_out_of_memory
 from ripieno.cluster.shared_memory import SharedMemoryFull
 from ripieno.cluster.text_sanitizing import MAX_MESSAGE_CHARS, sanitize_text
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     AUDIT,
     AUDIT_MACHINE,
     FLOWER_CLIENT,

@@ -26,7 +26,7 @@ from ripieno.cluster.launchers.node_grant import get_grant_channel
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.orchestrator.engine.core.engine_interfaces import Pool
-from ripieno.orchestrator.engine.core.event_and_action_types import AGGREGATOR, WORKER
+from ripieno.orchestrator.engine.core.messages import AGGREGATOR, WORKER
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.storage.user_code_archive import pack_code
 from ripieno.orchestrator.engine.worker_pools.federated_result_checks import Inspect

@@ -19,7 +19,7 @@ from ripieno.cluster.shared_memory import SharedMemoryFull
 from ripieno.cluster.shared_memory_cleanup import reap
 from ripieno.cluster.worker_connections import SessionCredentials, WorkerSession
 from ripieno.cluster.worker_connections.in_flight_request_tracking import ReceivedWork
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     DEVICE,
     PREPARE,
     RECEIVE,

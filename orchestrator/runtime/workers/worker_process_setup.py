@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 import msgspec
 
 from ripieno._shared import behaviors
-from ripieno.orchestrator.engine.core.event_and_action_types import WORKER
+from ripieno.orchestrator.engine.core.messages import WORKER
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 from ripieno.orchestrator.runtime.workers.output_capture import attach_to_run
 from ripieno.trainers.model_execution_options import ComputeOptions

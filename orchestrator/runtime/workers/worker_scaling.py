@@ -10,7 +10,7 @@ from typing import Protocol, TypeAlias
 
 from ripieno.cluster.launchers import Launcher, Member
 from ripieno.cluster.launchers.granted_ray_launcher import GrantedRayLauncher
-from ripieno.orchestrator.engine.core.event_and_action_types import WORKER
+from ripieno.orchestrator.engine.core.messages import WORKER
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.runtime.workers.borrowed_resources import active_loan

@@ -33,12 +33,7 @@ from ripieno.orchestrator.scripts.balancing.model_state import ModelState
 from ripieno.orchestrator.scripts.balancing.rank_exchange import LEAVE_TOGETHER, RankLeft, StoreExchange
 from ripieno.orchestrator.scripts.balancing.rank_layout import build_layout
 from ripieno.orchestrator.scripts.balancing.step_clock import Timing
-from ripieno.orchestrator.scripts.balancing.step_division import (
-    Batch,
-    Division,
-    describe_batch,
-    keep_step,
-)
+from ripieno.orchestrator.scripts.balancing.step_division import Batch, Division, describe_batch, keep_step
 from ripieno.orchestrator.scripts.balancing.step_source import StepSource
 from ripieno.orchestrator.scripts.balancing.step_summary import Sampled, Summary, merge_sampled, merge_summaries
 from ripieno.orchestrator.scripts.balancing.step_totals import StepTotals

@@ -11,7 +11,7 @@ from msgspec import Struct, field
 
 from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     ADDRESS,
     COMMAND,
     CONFIRMED_FAULT,

@@ -13,7 +13,7 @@ from msgspec import Struct, field
 from msgspec.structs import asdict
 
 from ripieno._shared import behaviors
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     JOIN,
     LEASE,
     NODE,
@@ -31,10 +31,7 @@ from ripieno.orchestrator.engine.core.event_and_action_types import (
     WorkResult,
 )
 from ripieno.orchestrator.train.strategy.all_reduce_state import Exchange
-from ripieno.orchestrator.train.strategy.lease_messages import (
-    add_rounds,
-    decode_rank_report,
-)
+from ripieno.orchestrator.train.strategy.lease_messages import add_rounds, decode_rank_report
 from ripieno.orchestrator.train.strategy.process_group_membership import FAILURES, Membership
 from ripieno.orchestrator.train.strategy.script_messages import RankStatus, RankTerms, name_rank
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 import psutil
 
-from ripieno.orchestrator.engine.core.event_and_action_types import AUTOSAVE_AGE, AUTOSAVE_DURATION, AUTOSAVES
+from ripieno.orchestrator.engine.core.messages import AUTOSAVE_AGE, AUTOSAVE_DURATION, AUTOSAVES
 from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
 
 AUTOSAVE = "RIPIENO_AUTOSAVE"

@@ -21,7 +21,7 @@ from ripieno.cluster.scratch_folders import make_scratch_folder
 from ripieno.cluster.subprocess_supervision import SupervisedCommand
 from ripieno.cluster.worker_connections import WorkerSession
 from ripieno.cluster.worker_connections.in_flight_request_tracking import ReceivedWork
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     ADDRESS,
     FIND_PORT,
     NODE,

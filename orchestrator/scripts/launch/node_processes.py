@@ -23,7 +23,7 @@ import msgspec
 from ripieno.cluster.device_errors import classify_device_error
 from ripieno.cluster.subprocess_supervision import CommandExit, SupervisedCommand
 from ripieno.cluster.text_sanitizing import sanitize_text
-from ripieno.orchestrator.engine.core.event_and_action_types import GRACE, KILLED, Cause, Failure
+from ripieno.orchestrator.engine.core.messages import GRACE, KILLED, Cause, Failure
 from ripieno.orchestrator.errors import StorageUnavailable
 from ripieno.orchestrator.scripts.launch.autosave_channel import NodeChannel
 from ripieno.orchestrator.scripts.launch.environment import (

@@ -17,16 +17,7 @@ import msgspec
 
 from ripieno.cluster.worker_connections import Address, SessionCredentials, WorkerSession
 from ripieno.cluster.worker_connections.in_flight_request_tracking import ReceivedWork
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    HOST,
-    JOIN,
-    RANK,
-    TERMINATE,
-    Cause,
-    Failure,
-    Result,
-    Row,
-)
+from ripieno.orchestrator.engine.core.messages import HOST, JOIN, RANK, TERMINATE, Cause, Failure, Result, Row
 from ripieno.orchestrator.engine.worker_pools.protobuf_conversion import assignment_from_proto, result_to_proto
 from ripieno.orchestrator.engine.worker_pools.worker_health_checks import HEARTBEATS_PER_LIMIT, get_silence_limit_s
 from ripieno.orchestrator.scripts.launch.environment import ENGINE_FILE, PROCESS_TOKEN
@@ -34,19 +25,8 @@ from ripieno.orchestrator.scripts.launch.replacements import is_replacement, mar
 from ripieno.orchestrator.scripts.ranks.metric_names import add_moved_metrics
 from ripieno.orchestrator.scripts.ranks.rank_connections import Generation, Rank
 from ripieno.orchestrator.scripts.ranks.step_exchange import average_logged
-from ripieno.orchestrator.train.strategy.lease_messages import (
-    MAX_STEPS,
-    RankReport,
-    choose_lease_s,
-    encode_message,
-)
-from ripieno.orchestrator.train.strategy.script_messages import (
-    RankStatus,
-    RankTerms,
-    ScriptEnd,
-    name_rank,
-    parse_rank,
-)
+from ripieno.orchestrator.train.strategy.lease_messages import MAX_STEPS, RankReport, choose_lease_s, encode_message
+from ripieno.orchestrator.train.strategy.script_messages import RankStatus, RankTerms, ScriptEnd, name_rank, parse_rank
 from ripieno.orchestrator.train.strategy.step_reporting import StepReporter
 from ripieno.trainers.gradient_exchange.rendezvous import Mailbox, find_own_address, open_stores
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from importlib import import_module
 
-from ripieno.orchestrator.engine.core.event_and_action_types import MOVED_METRIC
+from ripieno.orchestrator.engine.core.messages import MOVED_METRIC
 from ripieno.orchestrator.scripts.ranks.step_exchange import LOGGED
 
 TAKEN = "taken."

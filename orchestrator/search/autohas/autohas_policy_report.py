@@ -8,7 +8,7 @@ from pathlib import Path
 import pyarrow as pa
 from scipy.stats import kendalltau
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Row
+from ripieno.orchestrator.engine.core.messages import Row
 from ripieno.orchestrator.runtime.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.runtime.result_files.png_charts import draw_charts
 from ripieno.orchestrator.search.results.charts import chart_policy

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from ripieno.orchestrator.engine.core.event_and_action_types import NONE
+from ripieno.orchestrator.engine.core.messages import NONE
 from ripieno.orchestrator.engine.spaces.trial_score import infer_direction
 from ripieno.orchestrator.federate.strategy.client_evaluation import ClientEvaluation
 from ripieno.orchestrator.federate.strategy.global_model_versions import FederatedStrategy

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref
+from ripieno.orchestrator.engine.core.messages import Ref
 from ripieno.orchestrator.federate.flower.simulation.project_session import ProjectSession
 from ripieno.orchestrator.federate.flower.simulation.reports import ProjectSettings
 from ripieno.orchestrator.federate.strategy.synchronous_rounds import Federation

@@ -9,14 +9,9 @@ from typing import Any
 
 from msgspec import UNSET
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    Json,
-)
+from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.federate.results.proxy_summary import (
-    KEPT_ROUNDS,
-    TRAINED_ROUNDS,
-)
+from ripieno.orchestrator.federate.results.proxy_summary import KEPT_ROUNDS, TRAINED_ROUNDS
 from ripieno.orchestrator.federate.spec_validation import validate_federate
 from ripieno.orchestrator.federate.strategy.client_evaluation import PERSONAL, PREFIX
 from ripieno.orchestrator.federate.strategy.fedbuff import BufferedFederation
@@ -24,14 +19,7 @@ from ripieno.orchestrator.federate.strategy.synchronous_rounds import Federation
 from ripieno.orchestrator.federate.verb_definition import FEDERATE
 from ripieno.orchestrator.search.federated.flower_server_simulation import FlowerServerSimulation
 from ripieno.orchestrator.search.federated.trial_simulation import Simulation
-from ripieno.orchestrator.search.strategy.trial_records import (
-    DIVERGED_IN,
-    FINAL,
-    TESTED,
-    TRAFFIC,
-    UNTRAINED,
-    WROTE,
-)
+from ripieno.orchestrator.search.strategy.trial_records import DIVERGED_IN, FINAL, TESTED, TRAFFIC, UNTRAINED, WROTE
 from ripieno.orchestrator.spec import Federate, Spec
 from ripieno.orchestrator.spec.federated_search import SEED, configure_federation
 from ripieno.trainers import Context, Split, Tensors

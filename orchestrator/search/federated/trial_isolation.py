@@ -22,7 +22,7 @@ from ripieno._shared.code_importer import get_active_files, is_copy
 from ripieno._shared.run_logging import log_scope, mute_logging
 from ripieno._shared.run_logging.log_functions import write_file
 from ripieno._shared.run_logging.scope import get_scope
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
+from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.runtime.user_code.private_working_copy import WorkingCopy
 from ripieno.orchestrator.runtime.user_code.written_files import WrittenFiles
 from ripieno.orchestrator.runtime.workers.isolated_process import IdleProcesses, IsolatedProcess

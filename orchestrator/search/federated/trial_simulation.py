@@ -9,20 +9,8 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from ripieno._shared import behaviors
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    Cause,
-    Ref,
-    Result,
-    Work,
-    WorkerAvailability,
-    WorkResult,
-)
-from ripieno.orchestrator.federate.results.proxy_summary import (
-    GAMMA,
-    KEPT,
-    TRAINED,
-    is_proxy_problem,
-)
+from ripieno.orchestrator.engine.core.messages import Cause, Ref, Result, Work, WorkerAvailability, WorkResult
+from ripieno.orchestrator.federate.results.proxy_summary import GAMMA, KEPT, TRAINED, is_proxy_problem
 from ripieno.orchestrator.federate.strategy.client_evaluation import ClientEvaluation
 from ripieno.orchestrator.federate.strategy.fedbuff import BufferedFederation
 from ripieno.orchestrator.federate.strategy.settings_and_metrics import LAMBDA

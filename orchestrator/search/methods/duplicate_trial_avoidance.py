@@ -8,8 +8,8 @@ from typing import Protocol, TypeAlias
 
 import msgspec
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
 from ripieno.orchestrator.engine.core.journaled_choices import Sample, poll_config, recall_config
+from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.spaces.search_space import Config
 from ripieno.orchestrator.engine.spaces.space_discretization import get_combination
 from ripieno.orchestrator.search.methods.searcher_interface import Scope, TrialRecord

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from random import Random
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
+from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Config, Domain, Float, Int, Space
 from ripieno.orchestrator.engine.spaces.space_parsing import walk_parameters
 from ripieno.orchestrator.errors import OrderRefused

@@ -16,7 +16,7 @@ from optuna.storages import BaseStorage, InMemoryStorage
 from optuna.trial import FrozenTrial, Trial, TrialState
 from scipy.special import log_ndtr, ndtr
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
+from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Config, Float, Parameter, Space
 from ripieno.orchestrator.engine.spaces.trial_score import WORST
 from ripieno.orchestrator.search.methods.searcher_interface import TrialRecord

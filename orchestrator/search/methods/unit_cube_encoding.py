@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
+from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Config, Option, Parameter
 
 MIDDLE = 0.5

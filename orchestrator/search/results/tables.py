@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 from msgspec import structs
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Json, Ref
+from ripieno.orchestrator.engine.core.messages import Json, Ref
 from ripieno.orchestrator.engine.spaces.search_space import Space
 from ripieno.orchestrator.engine.spaces.trial_score import WORST
 from ripieno.orchestrator.federate.results.method_names import METHOD_TAG

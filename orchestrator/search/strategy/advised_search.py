@@ -10,16 +10,8 @@ from typing import Any
 
 import msgspec
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    Actions,
-    Failure,
-    Json,
-    Ref,
-    Result,
-    Work,
-    WorkerAvailability,
-)
 from ripieno.orchestrator.engine.core.journaled_choices import ADVICE, active_choices, recall
+from ripieno.orchestrator.engine.core.messages import Actions, Failure, Json, Ref, Result, Work, WorkerAvailability
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import (
     MAX_PIECE_CHARS,
     NO_TRIAL,

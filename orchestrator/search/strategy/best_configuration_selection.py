@@ -8,17 +8,8 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    NONE,
-    Counts,
-    Json,
-    Model,
-    Ref,
-    Row,
-    Work,
-    WorkResult,
-)
 from ripieno.orchestrator.engine.core.journaled_choices import NUMBER, recall
+from ripieno.orchestrator.engine.core.messages import NONE, Counts, Json, Model, Ref, Row, Work, WorkResult
 from ripieno.orchestrator.engine.spaces.search_space import Config
 from ripieno.orchestrator.engine.spaces.trial_score import WORST, rank_trials
 from ripieno.orchestrator.errors import RunFailed

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Counts, Json, Late, Ref, Work, WorkResult
+from ripieno.orchestrator.engine.core.messages import Counts, Json, Late, Ref, Work, WorkResult
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
 
 CHANCE_LEVEL = "chance_level"

@@ -8,7 +8,7 @@ from math import isfinite, nan
 
 from msgspec import Struct
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     ANY,
     NO_TIMEOUT_S,
     NONE,

@@ -9,7 +9,8 @@ from typing import Any
 import msgspec
 
 from ripieno._shared import behaviors
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.journaled_choices import is_config_pending
+from ripieno.orchestrator.engine.core.messages import (
     CHECKPOINT,
     NO_TIMEOUT_S,
     Cause,
@@ -23,7 +24,6 @@ from ripieno.orchestrator.engine.core.event_and_action_types import (
     WorkerAvailability,
     WorkResult,
 )
-from ripieno.orchestrator.engine.core.journaled_choices import is_config_pending
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import (
     ENDED,
     METRIC,

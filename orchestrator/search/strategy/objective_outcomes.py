@@ -6,24 +6,14 @@ from collections.abc import Iterable, Mapping
 from math import isfinite, nan
 
 from ripieno._shared import behaviors
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    Actions,
-    Cause,
-    Failure,
-    Json,
-    Row,
-)
+from ripieno.orchestrator.engine.core.messages import Actions, Cause, Failure, Json, Row
 from ripieno.orchestrator.engine.spaces.trial_score import WORST, add_to_front, to_score
 from ripieno.orchestrator.errors import OrderRefused, RunFailed
 from ripieno.orchestrator.search.methods.given_configurations import check_added_values, list_drawn_parameters
 from ripieno.orchestrator.search.methods.searcher_interface import Searcher
 from ripieno.orchestrator.search.methods.searchers import Pbt
 from ripieno.orchestrator.search.strategy.objective_confirmation import choose_finalists, score_finalists
-from ripieno.orchestrator.search.strategy.objective_search_state import (
-    ActiveTrial,
-    ObjectiveSearchSettings,
-    State,
-)
+from ripieno.orchestrator.search.strategy.objective_search_state import ActiveTrial, ObjectiveSearchSettings, State
 from ripieno.orchestrator.search.strategy.optuna_objective_study import OptunaStudy
 from ripieno.orchestrator.search.strategy.search_steering import (
     ORDER_TO_FINISH,

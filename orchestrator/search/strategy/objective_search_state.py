@@ -11,11 +11,7 @@ import msgspec
 from msgspec import Struct
 
 from ripieno._shared import behaviors
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    ANY,
-    Json,
-    Ref,
-)
+from ripieno.orchestrator.engine.core.messages import ANY, Json, Ref
 from ripieno.orchestrator.engine.spaces.trial_score import Mode, Scores
 from ripieno.orchestrator.search.methods.pruners import PruningState
 from ripieno.orchestrator.search.methods.trial_resources import Allocation, TrialResources

@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
+from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import TrialDetails
 from ripieno.orchestrator.engine.spaces.search_space import Config
 from ripieno.orchestrator.engine.spaces.trial_score import WORST, Mode

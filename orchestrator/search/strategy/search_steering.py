@@ -11,7 +11,7 @@ from typing import Any
 from msgspec import Struct
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import Json, Order
+from ripieno.orchestrator.engine.core.messages import Json, Order
 from ripieno.orchestrator.errors import OrderRefused
 from ripieno.orchestrator.search.methods.given_configurations import complete_added_config
 from ripieno.orchestrator.search.methods.searcher_adapter import find_replan

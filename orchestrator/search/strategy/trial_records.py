@@ -12,7 +12,7 @@ from sys import intern
 
 from msgspec import Struct
 
-from ripieno.orchestrator.engine.core.event_and_action_types import NONE, Json, Ref, WorkResult
+from ripieno.orchestrator.engine.core.messages import NONE, Json, Ref, WorkResult
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import SECONDS, TrialDetails
 from ripieno.orchestrator.engine.spaces.trial_score import (
     WORST,

@@ -22,7 +22,7 @@ import msgspec
 from ripieno._shared.run_logging.script_startup import ripieno_script_wandb
 from ripieno._shared.run_logging.script_startup.ripieno_script_writes import WriteRecorder
 from ripieno.cluster.peer_host_connections import connect_to_peer, get_local_address, get_peer_hosts
-from ripieno.orchestrator.engine.core.event_and_action_types import GRACE, Cause, Failure
+from ripieno.orchestrator.engine.core.messages import GRACE, Cause, Failure
 from ripieno.orchestrator.engine.spaces.trial_score import NO_METRIC
 from ripieno.orchestrator.engine.storage.uris import join_uri
 from ripieno.orchestrator.scripts.launch.arguments import format_for_hydra

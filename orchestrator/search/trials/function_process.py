@@ -31,9 +31,7 @@ from ripieno.orchestrator.search.trials.objective_function_runner import (
     needs_answer,
 )
 from ripieno.orchestrator.search.trials.objective_loading import FunctionSource
-from ripieno.orchestrator.search.trials.trial_api import (
-    Report,
-)
+from ripieno.orchestrator.search.trials.trial_api import Report
 
 Message: TypeAlias = Report | Restored | Details | ToAdvisor | Returned | Failed
 

@@ -30,7 +30,7 @@ from ripieno.cluster.log_streaming import OUTPUT_ENV
 from ripieno.cluster.peer_host_connections import accept_peers
 from ripieno.cluster.worker_connections import SessionCredentials, WorkerSession
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Ref, Work
+from ripieno.orchestrator.engine.core.messages import Cause, Ref, Work
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import io
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
@@ -16,7 +15,7 @@ from tempfile import mkdtemp
 from threading import Lock
 from time import monotonic, sleep
 from typing import Any
-from zipfile import ZIP_STORED, ZipFile
+from zipfile import ZIP_STORED
 
 import msgspec
 
@@ -25,8 +24,8 @@ from ripieno.cluster.device_errors import classify_device_error
 from ripieno.cluster.gpu_visibility import make_gpu_variables, read_visible_gpus
 from ripieno.cluster.scratch_folders import make_scratch_folder
 from ripieno.cluster.text_sanitizing import MAX_MESSAGE_CHARS, MAX_REASON_CHARS, sanitize_text
-from ripieno.cluster.zip_archives import extract_files, zip_files
-from ripieno.orchestrator.engine.core.event_and_action_types import CHECKPOINT, Cause, Failure, Ref, Work
+from ripieno.cluster.zip_archives import extract_files, open_archive, zip_files
+from ripieno.orchestrator.engine.core.messages import CHECKPOINT, Cause, Failure, Ref, Work
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import (
     ENDED,
     MAX_PIECE_CHARS,
@@ -287,7 +286,7 @@ class ObjectiveExecutor:
         try:
             copy = self._make_copy_folder()
             if CHECKPOINT in work.inputs:
-                extract_files(ZipFile(io.BytesIO(self._read(work.inputs[CHECKPOINT]))), Path(copy))
+                extract_files(open_archive(self._read(work.inputs[CHECKPOINT])), Path(copy))
             else:
                 self._checkpoints.load(str(work.params[CHECKPOINT]), Path(copy))
         except OSError as error:

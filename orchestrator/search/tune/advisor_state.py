@@ -7,12 +7,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ripieno.orchestrator.engine.storage.tune_records import (
-    Encoded,
-    dump_record,
-    load_record,
-    unpack_trial,
-)
+from ripieno.orchestrator.engine.storage.tune_records import Encoded, dump_record, load_record, unpack_trial
 from ripieno.orchestrator.search.tune.trial_lifecycle import TrialLifecycle, Trials
 from ripieno.orchestrator.search.tune.trial_recording import build_trial
 from ripieno.orchestrator.search.tune.tune_trial import TuneTrial

@@ -9,7 +9,7 @@ from typing import Annotated, Any, ClassVar, cast
 
 from msgspec import Meta
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Decision, Evidence
+from ripieno.orchestrator.engine.core.messages import Decision, Evidence
 from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
 from ripieno.orchestrator.train.backup_workers.loss_and_gradient_norms import get_finite_signal
 

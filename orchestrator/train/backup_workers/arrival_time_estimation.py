@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Arrivals, Json
+from ripieno.orchestrator.engine.core.messages import Arrivals, Json
 from ripieno.orchestrator.train.backup_workers.round_time_estimates import RoundTimes, choose_k_grid
 
 SIDE = 24

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Decision, Evidence
+from ripieno.orchestrator.engine.core.messages import Decision, Evidence
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.engine.core.engine_interfaces import Quorum

@@ -13,7 +13,7 @@ from typing import Annotated, Any, ClassVar, Literal, NamedTuple, cast
 
 from msgspec import Meta, convert
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Decision, Evidence, Json
+from ripieno.orchestrator.engine.core.messages import Decision, Evidence, Json
 from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
 from ripieno.orchestrator.train.backup_workers.gradient_noise_estimation import estimate_variance
 from ripieno.orchestrator.train.backup_workers.loss_and_gradient_norms import Step, read_step

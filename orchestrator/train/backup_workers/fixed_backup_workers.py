@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar
 
 from msgspec import Meta
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Decision, Evidence
+from ripieno.orchestrator.engine.core.messages import Decision, Evidence
 from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
 
 

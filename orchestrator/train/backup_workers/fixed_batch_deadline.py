@@ -7,7 +7,7 @@ from typing import cast
 
 import numpy as np
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Decision, Evidence
+from ripieno.orchestrator.engine.core.messages import Decision, Evidence
 from ripieno.orchestrator.train.backup_workers.worker_speed_and_batch_cost import WARM_UP_RATIO, choose_deadline_s
 
 ROUNDS = 40

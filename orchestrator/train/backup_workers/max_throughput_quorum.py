@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, cast
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Decision, Evidence
+from ripieno.orchestrator.engine.core.messages import Decision, Evidence
 from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
 from ripieno.orchestrator.train.backup_workers.arrival_time_estimation import fit_order_table, parse_rank_times
 from ripieno.orchestrator.train.backup_workers.round_time_estimates import estimate_tail

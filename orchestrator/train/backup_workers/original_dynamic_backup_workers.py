@@ -9,7 +9,7 @@ from typing import Annotated, Any, ClassVar, Literal, cast
 
 from msgspec import Meta
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Decision, Evidence, Json
+from ripieno.orchestrator.engine.core.messages import Decision, Evidence, Json
 from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
 from ripieno.orchestrator.train.backup_workers.arrival_time_estimation import fit_order_table, parse_rank_times
 from ripieno.orchestrator.train.backup_workers.gradient_noise_estimation import (

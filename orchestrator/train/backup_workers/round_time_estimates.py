@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Evidence, Json
+from ripieno.orchestrator.engine.core.messages import Evidence, Json
 from ripieno.orchestrator.text_formatting import format_seconds
 from ripieno.orchestrator.train.backup_workers.loss_and_gradient_norms import get_finite_signal
 

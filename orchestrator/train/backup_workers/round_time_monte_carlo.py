@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Evidence, RoundTrip
+from ripieno.orchestrator.engine.core.messages import Evidence, RoundTrip
 from ripieno.orchestrator.train.backup_workers.round_time_estimates import (
     NO_TAIL,
     RoundTimes,

@@ -15,7 +15,7 @@ from math import ceil, inf
 from statistics import fmean, median, median_low
 from typing import Any
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Decision, Evidence, Json
+from ripieno.orchestrator.engine.core.messages import Decision, Evidence, Json
 from ripieno.orchestrator.train.backup_workers.round_time_estimates import RoundTimes
 
 WINDOW = 5

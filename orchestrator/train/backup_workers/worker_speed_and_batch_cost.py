@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Evidence
+from ripieno.orchestrator.engine.core.messages import Evidence
 from ripieno.orchestrator.train.backup_workers.round_time_estimates import Tail, estimate_tail
 from ripieno.orchestrator.train.backup_workers.round_time_monte_carlo import (
     MIN_DEVIATION,

@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec import Struct, field
 
-from ripieno.orchestrator.engine.core.event_and_action_types import LEASE, NONE, Ref, Result, make_resident_ref
+from ripieno.orchestrator.engine.core.messages import LEASE, NONE, Ref, Result, make_resident_ref
 from ripieno.orchestrator.train.strategy.step_times import StepTimes
 
 BLOCKING = ("connect", "transfer", "measure_link", "reduce", LEASE)

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from ripieno._shared.ballots import Counted, Gradient
 from ripieno._shared.pass_planning.step_planning import plan_step
-from ripieno.orchestrator.engine.core.event_and_action_types import COST
+from ripieno.orchestrator.engine.core.messages import COST
 from ripieno.orchestrator.runtime.strategy.batch_assignment import Blocks
 from ripieno.orchestrator.train.balancing.speed_estimation import SpeedEstimate
 from ripieno.orchestrator.train.strategy.block_dealing import Share

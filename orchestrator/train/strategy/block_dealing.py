@@ -8,13 +8,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from ripieno._shared import behaviors
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    Cause,
-    Failure,
-    Result,
-    WorkerAvailability,
-    WorkResult,
-)
+from ripieno.orchestrator.engine.core.messages import Cause, Failure, Result, WorkerAvailability, WorkResult
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.runtime.strategy.batch_assignment import UNBOUNDED, Span, update_lateness
 from ripieno.orchestrator.train.strategy.prefetch_batch_assignment import choose_block

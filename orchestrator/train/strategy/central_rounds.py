@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ripieno.orchestrator.engine.core.event_and_action_types import ANY, Work, WorkerAvailability, WorkResult
+from ripieno.orchestrator.engine.core.messages import ANY, Work, WorkerAvailability, WorkResult
 from ripieno.orchestrator.train.strategy import worker_requests
 from ripieno.orchestrator.train.strategy.training_progress import Progress
 from ripieno.orchestrator.train.strategy.training_state import Phase

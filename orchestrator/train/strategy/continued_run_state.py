@@ -13,7 +13,7 @@ from typing import NamedTuple, TypeVar
 from msgspec import Struct, convert
 from msgspec.structs import asdict
 
-from ripieno.orchestrator.engine.core.event_and_action_types import NONE, Ref
+from ripieno.orchestrator.engine.core.messages import NONE, Ref
 from ripieno.orchestrator.runtime.strategy.batch_assignment import CLOSE, Span
 from ripieno.orchestrator.runtime.strategy.learning_rate_scaling import has_percentages
 from ripieno.orchestrator.train.strategy.sync_training_settings import Interval, SyncTrainingSettings

@@ -6,7 +6,7 @@ from math import isfinite
 
 from msgspec import Struct
 
-from ripieno.orchestrator.engine.core.event_and_action_types import NONE, Ref
+from ripieno.orchestrator.engine.core.messages import NONE, Ref
 from ripieno.orchestrator.engine.spaces.trial_score import Mode
 
 

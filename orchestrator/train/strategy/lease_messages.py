@@ -7,14 +7,7 @@ import zlib
 import msgspec
 from msgspec import Struct
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    Actions,
-    ClosedRound,
-    DecisionRecord,
-    GradientTimes,
-    Row,
-    StepEnd,
-)
+from ripieno.orchestrator.engine.core.messages import Actions, ClosedRound, DecisionRecord, GradientTimes, Row, StepEnd
 from ripieno.orchestrator.train.strategy.all_reduce_state import LoggedStep
 from ripieno.orchestrator.train.strategy.sync_training_settings import Collective, SyncTrainingSettings
 from ripieno.orchestrator.train.strategy.training_state import State

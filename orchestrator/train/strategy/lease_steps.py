@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from ripieno._shared import behaviors
 from ripieno._shared.ballots import Ballot, Counted, Rule, Votes
 from ripieno.orchestrator.engine.components import make_quorum
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     FASTEST,
     GRADIENTS_DONE,
     NONE,

@@ -12,7 +12,7 @@ from statistics import median_low
 from msgspec.structs import replace
 
 from ripieno._shared import behaviors
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     AUDIT,
     FAILED_BLOCK,
     JOIN,

@@ -11,14 +11,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    NONE,
-    SEND,
-    Ref,
-    Work,
-    WorkerAvailability,
-    WorkResult,
-)
+from ripieno.orchestrator.engine.core.messages import NONE, SEND, Ref, Work, WorkerAvailability, WorkResult
 from ripieno.orchestrator.train.strategy import worker_requests
 from ripieno.orchestrator.train.strategy.training_progress import Progress
 from ripieno.orchestrator.train.strategy.training_state import NextRound, PendingSend, Phase

@@ -9,14 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    RESIDENT,
-    Cause,
-    Failure,
-    Work,
-    WorkerAvailability,
-    WorkResult,
-)
+from ripieno.orchestrator.engine.core.messages import RESIDENT, Cause, Failure, Work, WorkerAvailability, WorkResult
 from ripieno.orchestrator.train.strategy import step_replay_log, worker_requests
 from ripieno.orchestrator.train.strategy.all_reduce_state import Contribution, LoggedStep
 from ripieno.orchestrator.train.strategy.block_dealing import Share

@@ -8,14 +8,7 @@ from math import inf
 from statistics import median
 from typing import TypeAlias
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    HOST,
-    Cause,
-    Failure,
-    Json,
-    WorkerAvailability,
-    WorkResult,
-)
+from ripieno.orchestrator.engine.core.messages import HOST, Cause, Failure, Json, WorkerAvailability, WorkResult
 from ripieno.orchestrator.train.strategy.all_reduce_state import Answer, Exchange
 
 Requests: TypeAlias = Mapping[str, Mapping[str, Json]]

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, Self
 
 from msgspec import Struct
 
-from ripieno.orchestrator.engine.core.event_and_action_types import RANK, STEPS
+from ripieno.orchestrator.engine.core.messages import RANK, STEPS
 from ripieno.orchestrator.train.strategy.lease_messages import CONNECTED
 
 JOINS = "joins"

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from ripieno._shared.ballots import Ballot, Counted, Gradient, LateGradient, Note, Rule, Timing, Validity
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     Arrivals,
     ClosedRound,
     Decision,
@@ -34,12 +34,7 @@ from ripieno.orchestrator.engine.core.round_lifecycle import ROUNDS
 from ripieno.orchestrator.engine.core.state_machine_state import ROUND_TRIPS, TAILS, History
 from ripieno.orchestrator.train.backup_workers import Dynamic, Full, Static
 from ripieno.orchestrator.train.backup_workers.fixed_batch_deadline import FixedBatchDeadline
-from ripieno.orchestrator.train.strategy.batch_coverage import (
-    TakeOver,
-    assign_missing,
-    deal_missing,
-    find_coverage,
-)
+from ripieno.orchestrator.train.strategy.batch_coverage import TakeOver, assign_missing, deal_missing, find_coverage
 from ripieno.orchestrator.train.strategy.step_times import StepTimes
 
 KEEP_S = 1.0

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     RESIDENT,
     RETRY,
     STEPS,
@@ -17,12 +17,7 @@ from ripieno.orchestrator.engine.core.event_and_action_types import (
     WorkResult,
     make_resident_ref,
 )
-from ripieno.orchestrator.train.strategy.all_reduce_state import (
-    Contribution,
-    Exchange,
-    InnerState,
-    Snapshot,
-)
+from ripieno.orchestrator.train.strategy.all_reduce_state import Contribution, Exchange, InnerState, Snapshot
 from ripieno.orchestrator.train.strategy.process_group_membership import Requests
 
 SNAPSHOT_S = 30.0

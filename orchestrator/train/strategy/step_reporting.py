@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from math import ceil
 
 from ripieno._shared.ballots import Gradient
-from ripieno.orchestrator.engine.core.event_and_action_types import COST, LOADING, GradientTimes, StepEnd
+from ripieno.orchestrator.engine.core.messages import COST, LOADING, GradientTimes, StepEnd
 from ripieno.orchestrator.train.balancing.waiting_causes import RankStep, summarize_step
 from ripieno.orchestrator.train.strategy.lease_messages import RankReport, Report
 from ripieno.orchestrator.train.strategy.step_driver import StepRecord

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     CONTROL,
     LEASE,
     Actions,

@@ -8,7 +8,7 @@ from math import ceil
 from typing import Any, Literal, TypeAlias
 
 from ripieno._shared import behaviors
-from ripieno.orchestrator.engine.core.event_and_action_types import Json, Late
+from ripieno.orchestrator.engine.core.messages import Json, Late
 from ripieno.orchestrator.engine.core.retry_policy import FIRST_TIMEOUT_FACTOR, MIN_TIMEOUT_S, TIMEOUT_FACTOR
 from ripieno.orchestrator.engine.spaces.trial_score import Mode
 from ripieno.orchestrator.train.strategy.reduce_lr_on_plateau import OnPlateau

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from math import inf, sqrt
 
 from ripieno._shared import behaviors
-from ripieno.orchestrator.engine.core.event_and_action_types import NONE, Json, Ref, Row, Work, WorkResult
+from ripieno.orchestrator.engine.core.messages import NONE, Json, Ref, Row, Work, WorkResult
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.runtime.strategy.batch_assignment import Blocks, count_blocks_per_epoch
 from ripieno.orchestrator.runtime.strategy.learning_rate_scaling import compute_lr_exponent, list_range_test_ks

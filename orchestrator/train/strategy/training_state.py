@@ -8,7 +8,7 @@ from enum import StrEnum
 from msgspec import Struct, field
 
 from ripieno._shared.loss_scale import LossScale
-from ripieno.orchestrator.engine.core.event_and_action_types import NONE, STEPS, Ref
+from ripieno.orchestrator.engine.core.messages import NONE, STEPS, Ref
 from ripieno.orchestrator.runtime.strategy.batch_assignment import Blocks, Span
 from ripieno.orchestrator.runtime.strategy.model_evaluation import Evaluation, FinalEvaluation
 from ripieno.orchestrator.runtime.strategy.worker_metric_aggregation import Traffic

@@ -5,12 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from math import inf, nan
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    NONE,
-    Model,
-    Row,
-    WorkResult,
-)
+from ripieno.orchestrator.engine.core.messages import NONE, Model, Row, WorkResult
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.runtime.strategy.model_evaluation import Evaluation, FinalEvaluation
 from ripieno.orchestrator.train.strategy.sync_training_settings import SyncTrainingSettings

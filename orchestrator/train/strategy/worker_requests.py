@@ -8,7 +8,7 @@ from typing import cast
 
 from ripieno._shared import behaviors
 from ripieno._shared.ballots import OVERLAP_BYTES
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     AGGREGATOR,
     RECEIVE,
     RESIDENT,

@@ -28,7 +28,7 @@ from ripieno.cluster.shared_memory import SharedMemoryFull
 from ripieno.cluster.worker_connections import Address, SessionCredentials, WorkerSession
 from ripieno.cluster.worker_connections.in_flight_request_tracking import ReceivedWork
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     AUDIT,
     LARGE_REPLICA_BYTES,
     LEASE,

@@ -10,7 +10,7 @@ from time import perf_counter
 from typing import NamedTuple, cast
 
 from ripieno._shared.ballots import Counted, Rule
-from ripieno.orchestrator.engine.core.event_and_action_types import FAILED_BLOCK, RETRY, STEPS, TERMS, Work
+from ripieno.orchestrator.engine.core.messages import FAILED_BLOCK, RETRY, STEPS, TERMS, Work
 from ripieno.orchestrator.engine.core.retry_policy import MIN_TIMEOUT_S
 from ripieno.orchestrator.train.strategy.balanced_dealing import Costs
 from ripieno.orchestrator.train.strategy.lease_messages import DIFFERS, FAILED_STEP, decode_terms, encode_message

@@ -8,7 +8,7 @@ from itertools import count
 from typing import Any
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
-from ripieno.orchestrator.engine.core.event_and_action_types import REPORT, Ref, Work, is_resident
+from ripieno.orchestrator.engine.core.messages import REPORT, Ref, Work, is_resident
 from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute
 from ripieno.orchestrator.train.strategy.lease_messages import ID_BITS, decode_report
 from ripieno.trainers.distributed import RANKS

@@ -9,7 +9,7 @@ from typing import Any
 from torch.distributed import TCPStore
 
 from ripieno.cluster.worker_connections.in_flight_request_tracking import ReceivedWork
-from ripieno.orchestrator.engine.core.event_and_action_types import EXPORT, LEASE, RESIDENT, Cause, Failure, Json, Work
+from ripieno.orchestrator.engine.core.messages import EXPORT, LEASE, RESIDENT, Cause, Failure, Json, Work
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.engine.worker_pools.protobuf_conversion import assignment_from_proto
 from ripieno.orchestrator.runtime.workers.local_rank_supervision import GangEnded

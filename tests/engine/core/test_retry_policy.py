@@ -6,7 +6,7 @@ from math import inf
 
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Counts, Failure, Place, Work
+from ripieno.orchestrator.engine.core.messages import Cause, Counts, Failure, Place, Work
 from ripieno.orchestrator.engine.core.retry_policy import RETRY_RULES, decide_retry
 from ripieno.orchestrator.engine.core.worker_slot_assignment import Attempt
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     AGGREGATOR,
     PREPARE,
     WORKER,

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch
+from ripieno.orchestrator.engine.core.messages import EventBatch
 from ripieno.orchestrator.engine.journal.backup import JournalBackup
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.journal.reader import JournalReader

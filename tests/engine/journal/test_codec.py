@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from hypothesis import given
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, EventBatch, Left, Ref, Result
+from ripieno.orchestrator.engine.core.messages import Cause, EventBatch, Left, Ref, Result
 from ripieno.orchestrator.engine.journal.record_serialization import decode, encode
 from ripieno.orchestrator.engine.journal.records import Record
 from tests.support.hypothesis_records import records

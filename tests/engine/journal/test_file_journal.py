@@ -13,7 +13,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch, Ref, Result
+from ripieno.orchestrator.engine.core.messages import EventBatch, Ref, Result
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.record_serialization import encode
@@ -417,7 +417,7 @@ def test_appended_records_survive_sigkill(tmp_path: Path) -> None:
     program = (
         "import sys; from pathlib import Path\n"
         "from ripieno.orchestrator.engine.journal.file_journal import FileJournal\n"
-        "from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch as Wake\n"
+        "from ripieno.orchestrator.engine.core.messages import EventBatch as Wake\n"
         f"journal = FileJournal(Path(sys.argv[1]), {RUN!r}, segment_bytes=2000)\n"
         "for number in range(10**9):\n"
         "    journal.append(Wake(float(number), ()))\n"
@@ -442,7 +442,7 @@ def test_a_full_disk_is_an_error_and_leaves_the_journal_whole(tmp_path: Path) ->
     program = (
         "import resource, "
         "sys; from pathlib import Path; from ripieno.orchestrator.engine.journal.file_journal import FileJournal\n"
-        "from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch as Wake\n"
+        "from ripieno.orchestrator.engine.core.messages import EventBatch as Wake\n"
         "import signal; signal.signal(signal.SIGXFSZ, signal.SIG_IGN)\n"
         f"journal = FileJournal(Path(sys.argv[1]), {RUN!r}); number = 0\n"
         "resource.setrlimit(resource.RLIMIT_FSIZE, (1000, 1000))\n"

@@ -12,7 +12,7 @@ import torch
 from ripieno.cluster.mmap_cache import PIECE_BYTES, drop_pages
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections.chunked_tensor_transfer import ChunkAssembler, split
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref
+from ripieno.orchestrator.engine.core.messages import Ref
 from ripieno.orchestrator.engine.storage.file_store import Storage
 from ripieno.orchestrator.engine.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref
+from ripieno.orchestrator.engine.core.messages import Ref
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.tensor_store.persistent_store import MemoryFiles, PersistedValues
 from ripieno.orchestrator.errors import ValueMissing

@@ -1,6 +1,6 @@
 """Recomputed work items reproduce their original results."""
 
-from ripieno.orchestrator.engine.core.event_and_action_types import THRESHOLD, Ref, Result, Work
+from ripieno.orchestrator.engine.core.messages import THRESHOLD, Ref, Result, Work
 from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import make_reproducible
 
 WORK = Work(7, 0, "trial", {}, {"number": 3, THRESHOLD: 0.9, "mode": "max"})

@@ -10,7 +10,7 @@ import pytest
 import torch
 from matplotlib.axes import Axes
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Row
+from ripieno.orchestrator.engine.core.messages import Row
 from ripieno.orchestrator.federate.results.charts import MAX_CELLS, chart_client_weights
 from ripieno.orchestrator.federate.results.tables import MAX_BARS, draw_histogram, write_partition, write_rounds
 from ripieno.orchestrator.runtime.result_files.chart_types import Heatmap

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     Actions,
     Cause,
     DecisionRecord,

@@ -9,12 +9,8 @@ from statistics import fmean
 
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import RETRY, Result, WorkerAvailability, WorkResult
-from ripieno.orchestrator.federate.strategy.client_sampling import (
-    ClientPopulation,
-    ClientSampling,
-    sample_clients,
-)
+from ripieno.orchestrator.engine.core.messages import RETRY, Result, WorkerAvailability, WorkResult
+from ripieno.orchestrator.federate.strategy.client_sampling import ClientPopulation, ClientSampling, sample_clients
 from ripieno.orchestrator.federate.strategy.client_weighting import ClientWeighting
 from ripieno.orchestrator.federate.verb_definition import FEDERATE
 from ripieno.orchestrator.spec import Spec

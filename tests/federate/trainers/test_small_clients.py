@@ -11,7 +11,7 @@ from torch.utils.data import Dataset, TensorDataset
 
 from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core import Core
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause
+from ripieno.orchestrator.engine.core.messages import Cause
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
 from ripieno.orchestrator.federate.strategy.settings_and_metrics import FederationSettings, Rounds

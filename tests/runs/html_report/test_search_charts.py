@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import log10
 from pathlib import Path
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, EventBatch, Row
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch, Row
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space
 from ripieno.orchestrator.engine.spaces.trial_score import WORST
 from ripieno.orchestrator.runs.html_report.chart_data import History

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ripieno import simulate
-from ripieno.orchestrator.engine.core.event_and_action_types import EventBatch
+from ripieno.orchestrator.engine.core.messages import EventBatch
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runs.simulation import CannotSimulate, SimulationResult

@@ -8,7 +8,7 @@ import json
 import pytest
 from rich.console import Console
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Actions, Decision, DecisionRecord, EventBatch, Row
+from ripieno.orchestrator.engine.core.messages import Actions, Decision, DecisionRecord, EventBatch, Row
 from ripieno.orchestrator.runs.terminal import (
     ProgressTracker,
     View,

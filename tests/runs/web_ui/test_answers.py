@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import HOST, Cause, EventBatch, Failure, Joined, Result
+from ripieno.orchestrator.engine.core.messages import HOST, Cause, EventBatch, Failure, Joined, Result
 from ripieno.orchestrator.engine.journal.records import Resumed
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues

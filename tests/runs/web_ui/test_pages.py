@@ -14,7 +14,7 @@ from ripieno.orchestrator.controller.engine_processes import get_log_path
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Event, EventBatch, Joined, Left
+from ripieno.orchestrator.engine.core.messages import Cause, Event, EventBatch, Joined, Left
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.storage.rejected_connection_log import RejectionLog
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder

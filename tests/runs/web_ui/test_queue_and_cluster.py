@@ -19,7 +19,7 @@ from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import Controller
 from ripieno.orchestrator.controller.scheduling import Goodput
 from ripieno.orchestrator.controller.usage_and_quotas import Limits
-from ripieno.orchestrator.engine.core.event_and_action_types import GPUS, HOST, Actions, Cause, EventBatch, Joined, Left
+from ripieno.orchestrator.engine.core.messages import GPUS, HOST, Actions, Cause, EventBatch, Joined, Left
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.runs.client.credentials_file import FILE, VARIABLE
 from ripieno.orchestrator.runs.lifecycle.controller_heartbeat import send_heartbeats

@@ -9,17 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    Cause,
-    Counts,
-    Failure,
-    Place,
-    Ref,
-    Result,
-    Row,
-    Work,
-    WorkResult,
-)
+from ripieno.orchestrator.engine.core.messages import Cause, Counts, Failure, Place, Ref, Result, Row, Work, WorkResult
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.runtime.strategy.model_evaluation import Evaluation
 from ripieno.orchestrator.runtime.strategy.worker_operation_request import WorkRequest

@@ -13,7 +13,7 @@ from torch.utils.data import Dataset, TensorDataset
 
 from ripieno.orchestrator.engine.components import SEARCHERS, make_quorum
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref, Row
+from ripieno.orchestrator.engine.core.messages import Ref, Row
 from ripieno.orchestrator.engine.spaces.search_space import Float, Parameter, Space
 from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
 from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import find_live_refs

@@ -13,7 +13,7 @@ import pytest
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.peer_host_connections import PEER_HOSTS_ENV
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref, Work
+from ripieno.orchestrator.engine.core.messages import Ref, Work
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.runtime.workers.local_rank_supervision import GangEnded
 from ripieno.orchestrator.runtime.workers.multi_rank_worker import Gang

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Ref, Work
+from ripieno.orchestrator.engine.core.messages import Cause, Ref, Work
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.errors import ValueConflict, ValueMissing

@@ -13,7 +13,7 @@ import pytest
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.cluster.worker_connections.grpc_server import SessionServer
-from ripieno.orchestrator.engine.core.event_and_action_types import PREPARE, Cause, Failure, Ref, Work
+from ripieno.orchestrator.engine.core.messages import PREPARE, Cause, Failure, Ref, Work
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.engine.worker_pools.latency_models import Pareto
 from ripieno.orchestrator.runtime.workers.worker_main_loop import WorkerSettings, work_for_engine

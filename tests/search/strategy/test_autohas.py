@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from ripieno.orchestrator.engine.components import make_quorum
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure, Row, Work, WorkResult
+from ripieno.orchestrator.engine.core.messages import Cause, Failure, Row, Work, WorkResult
 from ripieno.orchestrator.engine.spaces.architecture_parameters import list_covering_architectures, searches_training
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Float, Option, Parameter, Space
 from ripieno.orchestrator.engine.spaces.space_discretization import Category, discretize

@@ -8,7 +8,7 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref
+from ripieno.orchestrator.engine.core.messages import Ref
 from ripieno.orchestrator.engine.spaces.trial_score import WORST
 from ripieno.orchestrator.search.methods.searcher_interface import Checkpoint, Segment
 from ripieno.orchestrator.search.strategy.trial_records import Status, TrialCheckpoint, TrialTable

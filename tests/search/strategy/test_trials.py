@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from ripieno.orchestrator.engine.components import SEARCHERS
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure, Ref, Result, Row, Work, WorkResult
+from ripieno.orchestrator.engine.core.messages import Cause, Failure, Ref, Result, Row, Work, WorkResult
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Float, Option, Parameter, Space
 from ripieno.orchestrator.engine.spaces.trial_score import dominates
 from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
@@ -20,11 +20,7 @@ from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, La
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.search.methods.searcher_interface import Scope
-from ripieno.orchestrator.search.strategy.checkpointed_trial_training import (
-    SegmentQueue,
-    TrainingSegment,
-    TrialPlan,
-)
+from ripieno.orchestrator.search.strategy.checkpointed_trial_training import SegmentQueue, TrainingSegment, TrialPlan
 from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
 from ripieno.orchestrator.search.strategy.trial_records import Status
 from ripieno.orchestrator.train.backup_workers import First

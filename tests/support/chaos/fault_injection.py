@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 import psutil
 
-from ripieno.orchestrator.engine.core.event_and_action_types import AGGREGATOR, Cause, Joined, Left, Result
+from ripieno.orchestrator.engine.core.messages import AGGREGATOR, Cause, Joined, Left, Result
 from ripieno.orchestrator.engine.journal.reader import get_segment_path, list_segments
 from ripieno.orchestrator.engine.journal.records import Record
 from tests.support.chaos.engine_process import REMOTE

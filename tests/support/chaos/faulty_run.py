@@ -14,7 +14,7 @@ from typing import Self
 
 import psutil
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Event, EventBatch
+from ripieno.orchestrator.engine.core.messages import Event, EventBatch
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Record
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder, get_shared_memory_path

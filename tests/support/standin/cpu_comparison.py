@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import pytest
 import torch
 
-from ripieno.orchestrator.engine.core.event_and_action_types import AGGREGATOR, Ref, Work
+from ripieno.orchestrator.engine.core.messages import AGGREGATOR, Ref, Work
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.runs.state_machine_factory import build_core

@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy, Values
-from ripieno.orchestrator.engine.core.event_and_action_types import PREPARE, Ref, Work
+from ripieno.orchestrator.engine.core.messages import PREPARE, Ref, Work
 from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute
 
 Answer = tuple[Mapping[str, Mapping[str, Tensor]], Mapping[str, float]]

@@ -13,7 +13,7 @@ import torch
 
 from ripieno.orchestrator.engine.components import QUORUMS, make_quorum
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
-from ripieno.orchestrator.engine.core.event_and_action_types import Late
+from ripieno.orchestrator.engine.core.messages import Late
 from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute
 from ripieno.orchestrator.engine.worker_pools.latency_models import hash_to_uniform
 from ripieno.orchestrator.train.strategy import (

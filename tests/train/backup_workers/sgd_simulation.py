@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
-from ripieno.orchestrator.engine.core.event_and_action_types import Arrivals, Evidence, Json, RoundTrip
+from ripieno.orchestrator.engine.core.messages import Arrivals, Evidence, Json, RoundTrip
 
 Array = NDArray[np.float64]
 RoundTripModel = Callable[[np.random.Generator, float, int], Array]

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 from sklearn.isotonic import IsotonicRegression
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Arrivals
+from ripieno.orchestrator.engine.core.messages import Arrivals
 from ripieno.orchestrator.train.backup_workers.arrival_time_estimation import (
     fit_monotone,
     fit_order_table,

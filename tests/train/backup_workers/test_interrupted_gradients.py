@@ -8,7 +8,7 @@ from statistics import fmean
 import numpy as np
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Decision, Evidence, Late, Ref, Work
+from ripieno.orchestrator.engine.core.messages import Decision, Evidence, Late, Ref, Work
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.train.backup_workers.round_time_estimates import RoundTimes

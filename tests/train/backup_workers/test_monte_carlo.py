@@ -9,7 +9,7 @@ from itertools import islice
 import numpy as np
 import pytest
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Evidence, RoundTrip
+from ripieno.orchestrator.engine.core.messages import Evidence, RoundTrip
 from ripieno.orchestrator.train.backup_workers import Static
 from ripieno.orchestrator.train.backup_workers.round_time_estimates import RoundTimes
 from ripieno.orchestrator.train.backup_workers.round_time_monte_carlo import (

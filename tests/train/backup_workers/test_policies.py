@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from ripieno.orchestrator.engine.components import QUORUMS, make_quorum
-from ripieno.orchestrator.engine.core.event_and_action_types import Arrivals, Decision, Evidence, RoundTrip
+from ripieno.orchestrator.engine.core.messages import Arrivals, Decision, Evidence, RoundTrip
 from ripieno.orchestrator.train import backup_workers as quorum
 from ripieno.orchestrator.train.backup_workers import AdaSync, Dbw, Dynamic, First, Full, Rate, Static
 from ripieno.orchestrator.train.backup_workers.fixed_batch_deadline import FixedBatchDeadline

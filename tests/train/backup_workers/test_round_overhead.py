@@ -9,14 +9,7 @@ from typing import Any
 import pytest
 
 from ripieno.orchestrator.engine.components import make_quorum
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    PREPARE,
-    Arrivals,
-    ClosedRound,
-    Decision,
-    Json,
-    RoundTrip,
-)
+from ripieno.orchestrator.engine.core.messages import PREPARE, Arrivals, ClosedRound, Decision, Json, RoundTrip
 from ripieno.orchestrator.engine.worker_pools.latency_models import (
     Change,
     Constant,

@@ -12,7 +12,7 @@ import torch
 from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from ripieno.orchestrator.engine.core.event_and_action_types import RECEIVE, SEND, Cause, Failure, Ref, Work, WorkResult
+from ripieno.orchestrator.engine.core.messages import RECEIVE, SEND, Cause, Failure, Ref, Work, WorkResult
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from ripieno._shared.loss_scale import GROWTH_INTERVAL, LossScale
 from ripieno.orchestrator.engine.components import make_quorum
-from ripieno.orchestrator.engine.core.event_and_action_types import Assignment, Cause, Late, Ref, Result, Row, Work
+from ripieno.orchestrator.engine.core.messages import Assignment, Cause, Late, Ref, Result, Row, Work
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
@@ -26,14 +26,7 @@ from ripieno.orchestrator.runtime.strategy.learning_rate_scaling import (
     compute_lr_factor,
     list_range_test_ks,
 )
-from ripieno.orchestrator.train.strategy import (
-    Checkpoints,
-    EarlyStopping,
-    Lawa,
-    LearningRate,
-    LocalSteps,
-    SyncTraining,
-)
+from ripieno.orchestrator.train.strategy import Checkpoints, EarlyStopping, Lawa, LearningRate, LocalSteps, SyncTraining
 from ripieno.orchestrator.train.strategy.early_stopping import BestVersion
 from ripieno.orchestrator.train.strategy.reduce_lr_on_plateau import Plateau
 from tests.support.invariant_checking_core import CheckedCore

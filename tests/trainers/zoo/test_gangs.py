@@ -14,7 +14,7 @@ from torch import Tensor
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.engine.core.event_and_action_types import Ref, Work
+from ripieno.orchestrator.engine.core.messages import Ref, Work
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.runtime.workers.multi_rank_worker import Gang

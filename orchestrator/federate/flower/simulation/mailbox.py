@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from flwr.app import MessageType
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure
+from ripieno.orchestrator.engine.core.messages import Cause, Failure
 from ripieno.orchestrator.federate.flower.simulation.reports import (
     ClientActivity,
     ClientCall,

@@ -12,7 +12,7 @@ import msgspec
 from msgspec import structs
 
 from ripieno.cluster.text_sanitizing import sanitize_text
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     CAUGHT_ERROR,
     CHECKPOINT,
     FLOWER_CLIENT,

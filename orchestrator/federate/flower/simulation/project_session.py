@@ -8,7 +8,7 @@ from time import monotonic
 
 import torch
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure
+from ripieno.orchestrator.engine.core.messages import Cause, Failure
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.federate.flower.simulation.reports import (
     Outgoing,

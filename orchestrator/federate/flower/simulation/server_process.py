@@ -11,7 +11,7 @@ from typing import NoReturn
 from flwr.app import Context, RecordDict
 from flwr.serverapp import ServerApp
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Failure
+from ripieno.orchestrator.engine.core.messages import Failure
 from ripieno.orchestrator.federate.flower.simulation.app_loading import enter_project, load_app, seed_process
 from ripieno.orchestrator.federate.flower.simulation.mailbox import Mailbox
 from ripieno.orchestrator.federate.flower.simulation.reports import ProjectSettings, Report, ServerNews

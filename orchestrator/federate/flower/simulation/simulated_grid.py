@@ -16,7 +16,7 @@ from flwr.serverapp import Grid
 from flwr.supercore.run import Run
 from flwr.supercore.task_identity import TaskIdentity
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Cause, Failure
+from ripieno.orchestrator.engine.core.messages import Cause, Failure
 from ripieno.orchestrator.federate.flower.simulation.mailbox import Mailbox, Pending
 from ripieno.orchestrator.federate.flower.simulation.reports import ProjectSettings
 from ripieno.trainers.tasks.flower.project_file import flatten_table

@@ -11,7 +11,7 @@ from enum import StrEnum
 
 from msgspec import Struct, field
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.messages import (
     ANY,
     CHECKPOINT,
     FLOWER_CLIENT,

@@ -13,7 +13,8 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from ripieno.orchestrator.engine.core.event_and_action_types import (
+from ripieno.orchestrator.engine.core.journaled_choices import POLICY, recall
+from ripieno.orchestrator.engine.core.messages import (
     AGGREGATOR,
     NONE,
     WORKER,
@@ -28,7 +29,6 @@ from ripieno.orchestrator.engine.core.event_and_action_types import (
     WorkerAvailability,
     WorkResult,
 )
-from ripieno.orchestrator.engine.core.journaled_choices import POLICY, recall
 from ripieno.orchestrator.engine.spaces.architecture_parameters import list_covering_architectures
 from ripieno.orchestrator.engine.spaces.search_space import Config
 from ripieno.orchestrator.engine.spaces.space_discretization import Category, build_config
@@ -42,17 +42,8 @@ from ripieno.orchestrator.search.autohas.strategy.autohas_base_strategy import (
 from ripieno.orchestrator.search.autohas.strategy.autohas_policy_metrics import compute_policy_metrics
 from ripieno.orchestrator.search.autohas.strategy.conservative_lr_candidate import add_conservative_candidate
 from ripieno.orchestrator.search.autohas.strategy.model_cost_limits import ModelCosts
-from ripieno.orchestrator.search.methods.autohas_policy import (
-    Cell,
-    Policy,
-    PolicySettings,
-    PolicyState,
-    Sample,
-)
-from ripieno.orchestrator.search.strategy.best_configuration_selection import (
-    FinalSelection,
-    FinalSelectionSettings,
-)
+from ripieno.orchestrator.search.methods.autohas_policy import Cell, Policy, PolicySettings, PolicyState, Sample
+from ripieno.orchestrator.search.strategy.best_configuration_selection import FinalSelection, FinalSelectionSettings
 from ripieno.orchestrator.search.strategy.chance_check import ChanceCheck
 
 ATTEMPTS = 3  # the run fails after all candidates of one update have failed this often

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from math import exp, isfinite
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
-from ripieno.orchestrator.engine.core.event_and_action_types import Model, Order
+from ripieno.orchestrator.engine.core.messages import Model, Order
 from ripieno.orchestrator.errors import OrderRefused
 from ripieno.orchestrator.search.autohas.strategy.model_cost_limits import ModelCosts
 from ripieno.orchestrator.search.strategy.best_configuration_selection import FinalSelection

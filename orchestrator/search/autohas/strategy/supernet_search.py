@@ -13,16 +13,8 @@ import msgspec
 from msgspec import Struct
 
 from ripieno._shared import behaviors
-from ripieno.orchestrator.engine.core.event_and_action_types import (
-    Counts,
-    Json,
-    Ref,
-    Row,
-    Work,
-    WorkerAvailability,
-    WorkResult,
-)
 from ripieno.orchestrator.engine.core.journaled_choices import POLICY, recall
+from ripieno.orchestrator.engine.core.messages import Counts, Json, Ref, Row, Work, WorkerAvailability, WorkResult
 from ripieno.orchestrator.engine.spaces.architecture_parameters import MODEL
 from ripieno.orchestrator.engine.spaces.search_space import Config
 from ripieno.orchestrator.engine.spaces.space_discretization import Category, build_config
@@ -43,10 +35,7 @@ from ripieno.orchestrator.search.methods.autohas_policy import (
     PolicyState,
     Sample,
 )
-from ripieno.orchestrator.search.strategy.best_configuration_selection import (
-    FinalSelection,
-    FinalSelectionSettings,
-)
+from ripieno.orchestrator.search.strategy.best_configuration_selection import FinalSelection, FinalSelectionSettings
 from ripieno.orchestrator.search.strategy.chance_check import ChanceCheck
 from ripieno.orchestrator.train.strategy.sync_training import SyncTraining
 from ripieno.orchestrator.train.strategy.training_state import State as TrainingState

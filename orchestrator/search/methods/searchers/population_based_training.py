@@ -13,8 +13,8 @@ from warnings import catch_warnings
 
 from msgspec import Meta, Struct
 
-from ripieno.orchestrator.engine.core.event_and_action_types import Json
 from ripieno.orchestrator.engine.core.journaled_choices import CONFIG, recall
+from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Config, Domain, Float, Int, Space
 from ripieno.orchestrator.engine.spaces.trial_score import WORST, rank_trials
 from ripieno.orchestrator.search.methods.searcher_interface import Checkpoint, Scope, Segment
