@@ -22,6 +22,7 @@ from tempfile import TemporaryDirectory
 import psutil
 
 from tests.compat.programs.record_programs import record_programs
+from tests.compat.record_moves import list_modules
 from tests.compat.release_installation import Release, install_release, remove_owner
 from tests.compat.stored_releases import PROGRAMS, describe_cpu
 
@@ -52,6 +53,7 @@ def record(commit: str, folder: Path) -> None:
     target.mkdir(parents=True, exist_ok=True)
     (target / "cpu.txt").write_text(describe_cpu())
     metadata = tomllib.loads((release.source / "pyproject.toml").read_text())
+    (target / "modules.txt").write_text("".join(f"{name}\n" for name in sorted(list_modules(release.source))))
     (target / "version.txt").write_text(metadata["project"]["version"])
     for program, *arguments in (["public_surface", release.source, target / "surface.json"], ["make_release_runs"]):
         project = folder / ("project" if program == "make_release_runs" else program)

@@ -5,7 +5,7 @@ import json
 import pytest
 import torch
 
-from ripieno.orchestrator.replay.weight_verification import replay
+from ripieno.orchestrator.runs.replay.weight_verification import replay
 from tests.compat.stored_releases import SEVENTH
 from tests.support.forked_command import start_command
 

@@ -14,9 +14,9 @@ from tempfile import TemporaryDirectory
 import psutil
 import pytest
 
-from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.usage_and_quotas import LOST, sum_usage_h
+from ripieno.orchestrator.runs.client.controller_client import Client
 from tests.compat.release_installation import make_environment
 from tests.compat.stored_releases import FIFTH, FOURTH, SECOND, SEVENTH, SIXTH, THIRD
 from tests.support.ports import free_port

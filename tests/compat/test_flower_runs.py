@@ -6,7 +6,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from ripieno.orchestrator.running.run_lifecycle import resume
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume
 from tests.compat.stored_releases import FIFTH, SEVENTH, SIXTH, read_json
 from tests.compat.test_runs_replay_and_resume import check_replay, has_exact_hashes
 from tests.support.digits_runs import open_inline_pool

@@ -11,11 +11,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.core.event_and_action_types import LEASE, EventBatch
-from ripieno.orchestrator.replay.stored_run_reader import Resubmission, read_run
-from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
+from ripieno.orchestrator.engine.core.messages import LEASE, EventBatch
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.runs.client.controller_client import Client
+from ripieno.orchestrator.runs.replay.stored_run_reader import Resubmission, read_run
+from ripieno.orchestrator.runs.state_machine_factory import build_core
 from tests.compat.stored_releases import FIFTH, FOURTH, SEVENTH, SIXTH, list_interrupted
 from tests.compat.test_runs_replay_and_resume import BEHAVIORS, check_replay, has_exact_hashes
 from tests.support.forked_command import Command, start_command

@@ -7,8 +7,8 @@ import json
 
 import pytest
 
-from ripieno.orchestrator.sites.privacy_budget import PrivacyBudget
-from ripieno.orchestrator.sites.site_errors import Refusal
+from ripieno.orchestrator.federate.sites.privacy_budget import PrivacyBudget
+from ripieno.orchestrator.federate.sites.site_errors import Refusal
 from tests.compat.stored_releases import SEVENTH
 from tests.support.forked_command import start_command
 from tests.support.ports import free_port
