@@ -163,9 +163,11 @@ def hub(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(autouse=True)
 def _forget_mlflow_choices():
-    """Undo what `mlflow.set_tracking_uri` and `set_experiment` export, which a later test's search would follow."""
-    unset = {"MLFLOW_TRACKING_URI", "MLFLOW_EXPERIMENT_ID"} - os.environ.keys()
+    """Undo what `mlflow.set_tracking_uri` and its siblings export, which a later test's search would follow."""
+    unset = {"MLFLOW_TRACKING_URI", "MLFLOW_REGISTRY_URI", "MLFLOW_EXPERIMENT_ID"} - os.environ.keys()
     yield
+    if "MLFLOW_REGISTRY_URI" in unset & os.environ.keys() and (mlflow := sys.modules.get("mlflow")):
+        mlflow.set_registry_uri(None)
     for name in unset:
         os.environ.pop(name, None)
 
