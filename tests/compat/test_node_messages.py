@@ -9,6 +9,7 @@ import pkgutil
 import shutil
 import subprocess
 import sys
+from itertools import product
 from typing import get_args, get_type_hints
 
 import pytest
@@ -66,8 +67,15 @@ sys.path.insert(0, sys.argv.pop(1))
 import ripieno
 
 assert ripieno.__file__.startswith(sys.path.pop(0))
-outcome = ripieno.run(sys.argv[1])
-assert outcome.outcome == "done", outcome.reason
+if sys.argv[1] == "tune":
+    import compat_tune
+
+    compat_tune.fit("grid")
+    results = ripieno.tune.Tuner.restore("tune/grid").get_results()
+    assert (len(results), results.num_errors) == (len(compat_tune.RATES), 0)
+else:
+    outcome = ripieno.run(f"{sys.argv[1]}.json")
+    assert outcome.outcome == "done", outcome.reason
 """
 """A release's engine whose code is no longer on the import path, so that every new process has the current code."""
 
@@ -83,7 +91,16 @@ SPECS = {
             "space": {"x": {"choice": [1, 2]}},
         }
     },
+    "optuna": {"search": {"objective": "objective:suggest", "mode": "min", "workers": 1, "trials": 2}},
 }
+OBJECTIVES = """
+def score(config):
+    return {"loss": config["x"]}
+
+
+def suggest(trial):
+    return trial.suggest_float("x", 0, 1)
+"""
 
 
 def find_class(name):
@@ -137,8 +154,10 @@ def test_a_released_entry_point_exists(name):
 
 @pytest.mark.soak
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("verb", SPECS)
-@pytest.mark.parametrize("commit", ["583ace83", "690679b0", "9305624b"])
+@pytest.mark.parametrize(
+    ("commit", "verb"),
+    [*product(["583ace83", "690679b0"], ["command", "train", "search"]), *product(["9305624b"], [*SPECS, "tune"])],
+)
 def test_a_releases_engine_finishes_on_upgraded_nodes(ray_cluster, tmp_path, commit, verb):
     archive = shutil.which("git") and subprocess.run(
         ["git", "archive", commit], cwd=ROOT, capture_output=True, check=False
@@ -149,11 +168,12 @@ def test_a_releases_engine_finishes_on_upgraded_nodes(ray_cluster, tmp_path, com
     subprocess.run(["tar", "-x", "-C", release], input=archive.stdout, check=True)
     (project := tmp_path / "project").mkdir()
     (project / "node_work.py").write_text(CODE)
-    (project / "objective.py").write_text("def score(config):\n    return {'loss': config['x']}\n")
-    spec = {**SPECS[verb], "tracking": {"enabled": False}, "times": {"heartbeat_s": 10}}
-    (project / "spec.json").write_text(json.dumps(spec))
+    (project / "objective.py").write_text(OBJECTIVES)
+    shutil.copy(ROOT / "tests/compat/compat_tune.py", project)
+    spec = {**SPECS.get(verb, {}), "tracking": {"enabled": False}, "times": {"heartbeat_s": 10}}
+    (project / f"{verb}.json").write_text(json.dumps(spec))
     engine = subprocess.run(
-        [sys.executable, "-c", ENGINE, release, "spec.json"],
+        [sys.executable, "-c", ENGINE, release, verb],
         cwd=project,
         env={**os.environ, "RAY_ADDRESS": ray_cluster, "PYTHONHASHSEED": "0"},
         stdout=subprocess.PIPE,
