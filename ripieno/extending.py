@@ -15,10 +15,10 @@ if TYPE_CHECKING:
     from ripieno.orchestrator.controller.scheduling import Gpus, Job, Policy, State
     from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
     from ripieno.orchestrator.engine.core.messages import Arrivals, Decision, Evidence, Retry, RoundTrip
+    from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
     from ripieno.orchestrator.engine.spaces.search_space import Space
     from ripieno.orchestrator.search.methods.searcher_interface import Checkpoint, Scope, Searcher, Segment, TrialRecord
     from ripieno.orchestrator.search.methods.searchers.random import RandomSearch
-    from ripieno.orchestrator.train.backup_workers import Need
     from ripieno.trainers.aggregation.aggregation_rule_interface import (
         AggregationResult,
         ClientRound,
@@ -50,7 +50,7 @@ _EXPORTS = {
     "Evidence": "ripieno.orchestrator.engine.core.messages",
     "Retry": "ripieno.orchestrator.engine.core.messages",
     "RoundTrip": "ripieno.orchestrator.engine.core.messages",
-    "Need": "ripieno.orchestrator.train.backup_workers",
+    "Need": "ripieno.orchestrator.engine.core.quorum_config_requirements",
     "Gpus": "ripieno.orchestrator.controller.scheduling",
     "Job": "ripieno.orchestrator.controller.scheduling",
     "Policy": "ripieno.orchestrator.controller.scheduling",

@@ -37,11 +37,11 @@ from ripieno.orchestrator.runtime.workers.work_item_execution import make_execut
 from ripieno.orchestrator.search.autohas.strategy.autohas import Autohas, AutohasSettings, Weights
 from ripieno.orchestrator.search.autohas.strategy.autohas_policy_metrics import find_most_likely
 from ripieno.orchestrator.search.methods.searcher_interface import Scope
-from ripieno.orchestrator.search.methods.searchers import SuccessiveHalving
+from ripieno.orchestrator.search.methods.searchers.successive_halving import SuccessiveHalving
 from ripieno.orchestrator.search.strategy.best_configuration_selection import FinalSelectionSettings
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
 from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
-from ripieno.orchestrator.train.backup_workers import First, Full
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import First, Full
 from ripieno.trainers import Context, Split
 
 SEEDS, QUICK_SEEDS = 10, 3

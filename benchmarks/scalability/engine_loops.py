@@ -27,7 +27,7 @@ from ripieno.orchestrator.runs.statistics.run_statistics import Summary
 from ripieno.orchestrator.search.methods.searcher_interface import Scope
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
 from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
-from ripieno.orchestrator.train.backup_workers import First, Full
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import First, Full
 from ripieno.orchestrator.train.strategy import SyncTraining, SyncTrainingSettings
 from ripieno.testing.in_memory_journal import MemoryJournal
 

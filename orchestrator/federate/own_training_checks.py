@@ -6,12 +6,12 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from ripieno._shared import behaviors
+from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
 from ripieno.orchestrator.federate.natural_partition import choose_clients
 from ripieno.orchestrator.spec.federate_section import Federate, Local
 from ripieno.orchestrator.spec.quorum_options import list_quorums_without
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
-from ripieno.orchestrator.train.backup_workers import Need
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.flower.project_file import find_server_of_task, flatten_table
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ripieno.orchestrator.engine.core.quorum_config_requirements import MIN_SITES
+from ripieno.orchestrator.engine.core.quorum_config_requirements import MIN_SITES, Need
 from ripieno.orchestrator.federate.strategy.settings_and_metrics import MAX_LISTED_CLIENTS
 from ripieno.orchestrator.spec.federate_section import Draw, Federate, Local
 from ripieno.orchestrator.spec.quorum_options import list_quorums_without
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
-from ripieno.orchestrator.train.backup_workers import Need
 from ripieno.trainers.aggregation import RULES
 from ripieno.trainers.optimizing.elementwise_optimizers import ELEMENTWISE
 

@@ -42,7 +42,8 @@ from ripieno.orchestrator.runtime.verb.verb_interface import Verb
 from ripieno.orchestrator.spec import Federate, Spec
 from ripieno.orchestrator.spec.federate_section import EvaluateClients, PriorSteps, SamplePrivacy
 from ripieno.orchestrator.text_formatting import format_count
-from ripieno.orchestrator.train.backup_workers import Deadline, First, MinimumResults, Static
+from ripieno.orchestrator.train.backup_workers.deadline_and_min_results import Deadline, MinimumResults
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import First, Static
 from ripieno.trainers.aggregation.fedlaw_paper import FedLawPaper
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.training.training_loop_options import LoopOptions, encode_options

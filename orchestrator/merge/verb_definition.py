@@ -21,7 +21,7 @@ from ripieno.orchestrator.spec import Merge, Spec
 from ripieno.orchestrator.spec.merge_section import Parents as ParentsSection
 from ripieno.orchestrator.spec.merge_section import SourceFile
 from ripieno.orchestrator.text_formatting import format_count
-from ripieno.orchestrator.train.backup_workers import Full
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Full
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.training.training_loop_options import LoopOptions, encode_options
 

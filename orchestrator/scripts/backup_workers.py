@@ -37,7 +37,8 @@ from ripieno.orchestrator.scripts.replica.outer_wrappers import (
 )
 from ripieno.orchestrator.scripts.replica.replica_checkpoints import WorkersState, open_workers_autosave
 from ripieno.orchestrator.scripts.replica.uneven_inputs import wait_for_longer_inputs
-from ripieno.orchestrator.train.backup_workers import Dynamic, Full, Static
+from ripieno.orchestrator.train.backup_workers.dynamic_backup_workers import Dynamic
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Full, Static
 
 MAX_LAG = 16
 ACCELERATE_ADAPTER = "ripieno.orchestrator.scripts.frameworks.accelerate_accelerator"

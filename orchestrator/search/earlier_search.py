@@ -27,7 +27,7 @@ from ripieno.orchestrator.search.methods.duplicate_trial_avoidance import Propos
 from ripieno.orchestrator.search.methods.given_configurations import complete_config
 from ripieno.orchestrator.search.methods.samplers import truncate_history
 from ripieno.orchestrator.search.methods.searcher_interface import Scope, TrialRecord
-from ripieno.orchestrator.search.methods.searchers import Grid
+from ripieno.orchestrator.search.methods.searchers.grid import Grid
 from ripieno.orchestrator.search.strategy.trial_records import Status, Trial
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.search_section import KnownTrial, Search

@@ -53,7 +53,7 @@ from ripieno.orchestrator.search.verb_definition import (
 )
 from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.text_formatting import format_count, format_task
-from ripieno.orchestrator.train.backup_workers import First
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import First
 
 if TYPE_CHECKING:
     from ripieno.cluster.launchers import Member

@@ -7,6 +7,7 @@ from math import ceil
 
 from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.components import SEARCHERS
+from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
 from ripieno.orchestrator.engine.spaces.architecture_parameters import MODEL
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Float, Int, Option, Parameter, Space
 from ripieno.orchestrator.engine.spaces.space_discretization import Category, discretize
@@ -23,7 +24,6 @@ from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation.distributed_backend_rules import validate_trial_trainer
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
 from ripieno.orchestrator.text_formatting import did_you_mean
-from ripieno.orchestrator.train.backup_workers import Need
 
 AUTOHAS: Keys = ("search", "method", "autohas")
 

@@ -62,7 +62,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.search_section import MAX_TRIALS, Search
 from ripieno.orchestrator.spec.validation_errors import Violation
 from ripieno.orchestrator.text_formatting import format_amount, format_count, format_progress
-from ripieno.orchestrator.train.backup_workers import First
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import First
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
 from ripieno.orchestrator.engine.spaces.trial_score import infer_direction
 from ripieno.orchestrator.spec.gradient_exchange_selection import find_central_option, find_collective_option
 from ripieno.orchestrator.spec.quorum_options import list_quorums_without
@@ -12,7 +13,7 @@ from ripieno.orchestrator.spec.train_section import Best, Train
 from ripieno.orchestrator.spec.validation.distributed_backend_rules import validate_trainer
 from ripieno.orchestrator.spec.validation.shared_section_rules import locate_max_workers
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
-from ripieno.orchestrator.train.backup_workers import Dynamic, Need
+from ripieno.orchestrator.train.backup_workers.dynamic_backup_workers import Dynamic
 
 PER_ROUND: Keys = ("train", "gradients_per_round")
 ELASTIC: Keys = ("train", "elastic_batch")

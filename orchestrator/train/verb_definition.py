@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.engine.core.messages import AGGREGATOR, WORKER, Json, Late, Model
+from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.runtime.strategy.batch_assignment import count_blocks_per_epoch
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
@@ -29,7 +30,6 @@ from ripieno.orchestrator.spec.gradient_exchange_selection import (
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.spec.train_section import MAX_EPOCHS
 from ripieno.orchestrator.text_formatting import format_amount, format_count
-from ripieno.orchestrator.train.backup_workers import Need
 from ripieno.orchestrator.train.backup_workers.fixed_batch_deadline import FixedBatchDeadline
 from ripieno.orchestrator.train.preflight_checks import check_train, plan_dry_run
 from ripieno.orchestrator.train.spec_validation import validate_train

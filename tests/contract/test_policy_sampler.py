@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from ripieno.orchestrator.search.methods.searchers import Asha
+from ripieno.orchestrator.search.methods.searchers.asha_and_hyperband import Asha
 from ripieno.testing.test_searchers import *  # noqa: F403
 
 

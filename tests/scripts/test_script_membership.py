@@ -21,7 +21,7 @@ from ripieno.orchestrator.engine.core.state_machine import Core
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.scripts.command.gang_launch_and_restart import GangRestarts
 from ripieno.orchestrator.spec.external_program_section import Command
-from ripieno.orchestrator.train.backup_workers import Full
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Full
 from ripieno.orchestrator.train.strategy.script_messages import GIVEN_UP, JOINS
 
 TRAINING = {"connected": 1, "training": 1, "paused": 0, "any_rank_saves": 0}

@@ -27,7 +27,7 @@ from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.search.methods.searcher_interface import Scope
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
 from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
-from ripieno.orchestrator.train.backup_workers import First
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import First
 from ripieno.testing.search_spaces import TRAINING
 from tests.support.resumable_scenario import MANY_FAULTS, RUN, CrashInjector, Scenario, replay_outcome, run_to_end
 from tests.support.soak_marks import soak_only

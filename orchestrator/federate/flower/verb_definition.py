@@ -37,7 +37,7 @@ from ripieno.orchestrator.runtime.verb.unsaved_work import UnsavedWork
 from ripieno.orchestrator.runtime.verb.verb_interface import Verb
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.flower_section import Flower
-from ripieno.orchestrator.train.backup_workers import Full
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Full
 from ripieno.trainers.errors import FlowerAppInvalid
 from ripieno.trainers.tasks.flower.project_file import read_project
 

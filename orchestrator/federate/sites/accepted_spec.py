@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 from ripieno.orchestrator.engine.core.messages import PREPARE, RETRY, WORKER, Json, Work
-from ripieno.orchestrator.engine.core.quorum_config_requirements import MIN_SITES
+from ripieno.orchestrator.engine.core.quorum_config_requirements import MIN_SITES, Need
 from ripieno.orchestrator.federate.own_training_checks import choose_task_defaults
 from ripieno.orchestrator.federate.sites.allowed_requests import EVALUATION, SECURE_UPDATE, TRAININGS, UPDATE
 from ripieno.orchestrator.federate.sites.site_config import SiteConfig
@@ -25,7 +25,6 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.fallback_values import apply_fallback
 from ripieno.orchestrator.spec.federate_section import Local
 from ripieno.orchestrator.spec.yaml_loading import Source, read_file
-from ripieno.orchestrator.train.backup_workers import Need
 from ripieno.trainers import Context
 from ripieno.trainers.operations.federate.secure_aggregation import SecureParams
 

@@ -34,7 +34,7 @@ from ripieno.orchestrator.federate.strategy.settings_and_metrics import (
 )
 from ripieno.orchestrator.runtime.strategy.worker_metric_aggregation import Traffic
 from ripieno.orchestrator.runtime.strategy.worker_operation_request import WorkRequest
-from ripieno.orchestrator.train.backup_workers import MIN_RESULTS
+from ripieno.orchestrator.train.backup_workers.deadline_and_min_results import MIN_RESULTS
 
 ATTEMPTS = 10  # consecutive attempts at one round with too few sites that end the run
 

@@ -20,7 +20,7 @@ from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.verb.initial_weights import locate_start, resolve_start
 from ripieno.orchestrator.runtime.verb.verb_interface import Verb, plan_evaluation
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.train.backup_workers import Full
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Full
 from ripieno.trainers.tasks.dataset_splits import Split
 
 

@@ -19,7 +19,7 @@ from ripieno.orchestrator.runtime.verb.verb_interface import Verb
 from ripieno.orchestrator.spec import Predict, Spec
 from ripieno.orchestrator.spec.validation_errors import Violation, reject
 from ripieno.orchestrator.text_formatting import format_count
-from ripieno.orchestrator.train.backup_workers import First
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import First
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.runtime.models.model_reference_resolution import FoundModel

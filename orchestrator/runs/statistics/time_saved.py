@@ -18,11 +18,11 @@ from ripieno.orchestrator.engine.core.messages import (
     Left,
     Result,
 )
+from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
 from ripieno.orchestrator.runtime.summary.late_worker_results import LEASED_ID
 from ripieno.orchestrator.runtime.summary.run_outcome_types import TimeSaved
 from ripieno.orchestrator.runtime.summary.worker_timings import GRADIENTS, STOPPED
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.train.backup_workers import Need
 from ripieno.orchestrator.train.backup_workers.round_time_estimates import Tail
 
 WINDOW = 32

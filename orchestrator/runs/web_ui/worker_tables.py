@@ -8,6 +8,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from ripieno.orchestrator.engine.core.messages import Cause
+from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
 from ripieno.orchestrator.runs.html_report.chart_data import LostRank
 from ripieno.orchestrator.runs.lifecycle.waiting_report import explain_waiting
 from ripieno.orchestrator.runs.statistics.time_saved import estimate_time_saved
@@ -20,7 +21,6 @@ from ripieno.orchestrator.runtime.summary.run_outcome_types import WorkerStats
 from ripieno.orchestrator.runtime.summary.waiting_formatting import list_waiting_sentences
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.text_formatting import format_duration, format_seconds
-from ripieno.orchestrator.train.backup_workers import Need
 
 SLOW_RATIO, MIN_RESULTS = 1.5, 3
 """A worker is slow if it takes this multiple of the median worker's time, once that has so many results."""

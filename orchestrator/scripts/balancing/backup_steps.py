@@ -41,7 +41,7 @@ from ripieno.orchestrator.scripts.ranks.step_exchange import LOGGED
 from ripieno.orchestrator.scripts.replica.loop_interface import Loop
 from ripieno.orchestrator.scripts.replica.loop_replica import LoopReplica
 from ripieno.orchestrator.scripts.replica.shared_epochs import SharedEpochs
-from ripieno.orchestrator.train.backup_workers import Full, Static
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Full, Static
 from ripieno.orchestrator.train.strategy.batch_coverage import ExtraWork
 
 PASS = "pass_s."

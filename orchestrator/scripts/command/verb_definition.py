@@ -26,7 +26,7 @@ from ripieno.orchestrator.scripts.command.gang_launch_and_restart import FINISHE
 from ripieno.orchestrator.scripts.command.spec_validation import validate_command
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.external_program_section import Command
-from ripieno.orchestrator.train.backup_workers import Full
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Full
 
 NO_REPLAY = "the quorum's decisions are recorded, but the weights of a script cannot be replayed"
 HOW_TO_RESUME = (

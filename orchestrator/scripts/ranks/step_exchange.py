@@ -24,7 +24,8 @@ from ripieno.orchestrator.scripts.ranks.rank_state import RankState, format_rank
 from ripieno.orchestrator.scripts.ranks.reasons_to_wait import Reason, ReasonsToWait
 from ripieno.orchestrator.scripts.ranks.replica_comparison import ReplicaComparison
 from ripieno.orchestrator.scripts.ranks.step_averaging import ExchangedModel, OpenStep, StepAveraging, StepResult
-from ripieno.orchestrator.train.backup_workers import Dynamic, Full, Static
+from ripieno.orchestrator.train.backup_workers.dynamic_backup_workers import Dynamic
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Full, Static
 from ripieno.orchestrator.train.backup_workers.fixed_batch_deadline import FixedBatchDeadline
 from ripieno.orchestrator.train.strategy.batch_coverage import ExtraWork
 from ripieno.orchestrator.train.strategy.script_messages import name_rank

@@ -33,7 +33,7 @@ from ripieno.orchestrator.scripts.replica.module_state import ModuleState
 from ripieno.orchestrator.scripts.replica.replica_state import Progress, ReplicaState
 from ripieno.orchestrator.scripts.replica.skip_status import SkipStatus
 from ripieno.orchestrator.scripts.script_lines import find_line
-from ripieno.orchestrator.train.backup_workers import Full
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Full
 from ripieno.orchestrator.train.strategy.batch_coverage import ExtraWork
 from ripieno.trainers.devices import Stopwatch, wait_for_event
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient

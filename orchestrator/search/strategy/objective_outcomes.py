@@ -11,7 +11,7 @@ from ripieno.orchestrator.engine.spaces.trial_score import WORST, add_to_front, 
 from ripieno.orchestrator.errors import OrderRefused, RunFailed
 from ripieno.orchestrator.search.methods.given_configurations import check_added_values, list_drawn_parameters
 from ripieno.orchestrator.search.methods.searcher_interface import Searcher
-from ripieno.orchestrator.search.methods.searchers import Pbt
+from ripieno.orchestrator.search.methods.searchers.population_based_training import Pbt
 from ripieno.orchestrator.search.strategy.objective_confirmation import choose_finalists, score_finalists
 from ripieno.orchestrator.search.strategy.objective_search_state import ActiveTrial, ObjectiveSearchSettings, State
 from ripieno.orchestrator.search.strategy.optuna_objective_study import OptunaStudy

@@ -16,7 +16,7 @@ from ripieno.orchestrator.errors import OrderRefused
 from ripieno.orchestrator.search.methods.given_configurations import complete_added_config
 from ripieno.orchestrator.search.methods.searcher_adapter import find_replan
 from ripieno.orchestrator.search.methods.searcher_interface import Searcher
-from ripieno.orchestrator.search.methods.searchers import Pbt
+from ripieno.orchestrator.search.methods.searchers.population_based_training import Pbt
 from ripieno.orchestrator.search.strategy.trial_records import Trial
 from ripieno.orchestrator.text_formatting import format_count
 

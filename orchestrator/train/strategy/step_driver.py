@@ -32,7 +32,8 @@ from ripieno.orchestrator.engine.core.messages import (
 )
 from ripieno.orchestrator.engine.core.round_lifecycle import ROUNDS
 from ripieno.orchestrator.engine.core.state_machine_state import ROUND_TRIPS, TAILS, History
-from ripieno.orchestrator.train.backup_workers import Dynamic, Full, Static
+from ripieno.orchestrator.train.backup_workers.dynamic_backup_workers import Dynamic
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Full, Static
 from ripieno.orchestrator.train.backup_workers.fixed_batch_deadline import FixedBatchDeadline
 from ripieno.orchestrator.train.strategy.batch_coverage import TakeOver, assign_missing, deal_missing, find_coverage
 from ripieno.orchestrator.train.strategy.step_times import StepTimes

@@ -40,7 +40,7 @@ from ripieno.orchestrator.federate.strategy.settings_and_metrics import (
     summarize_round,
 )
 from ripieno.orchestrator.federate.strategy.synchronous_rounds import Federation
-from ripieno.orchestrator.train.backup_workers import Deadline
+from ripieno.orchestrator.train.backup_workers.deadline_and_min_results import Deadline
 from tests.support.invariant_checking_core import CheckedCore
 from tests.support.toy_problems import federate
 from tests.support.toy_problems.toy_problem import execute

@@ -9,7 +9,7 @@ from ripieno.orchestrator.engine.worker_pools.latency_models import Latency, Shi
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.merge.compress.compressed_model_selection import Compression, CompressionSettings
 from ripieno.orchestrator.runtime.strategy.worker_operation_request import START
-from ripieno.orchestrator.train.backup_workers import Full
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Full
 from tests.support.invariant_checking_core import CheckedCore
 from tests.support.toy_problems.toy_problem import execute
 from tests.support.toy_problems.train import evaluate, init

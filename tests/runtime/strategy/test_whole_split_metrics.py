@@ -27,7 +27,7 @@ from ripieno.orchestrator.runtime.workers.work_item_execution import make_execut
 from ripieno.orchestrator.search.methods.searcher_interface import Scope
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
 from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
-from ripieno.orchestrator.train.backup_workers import First
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import First
 from ripieno.orchestrator.train.strategy import SyncTraining, SyncTrainingSettings
 from ripieno.trainers import Context, Each, Split, Task
 from tests.support.invariant_checking_core import CheckedCore

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from ripieno.orchestrator.engine.spaces.search_space import Space
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space
 from ripieno.orchestrator.search.methods.searcher_interface import Scope
-from ripieno.orchestrator.search.methods.searchers import Grid
+from ripieno.orchestrator.search.methods.searchers.grid import Grid
 from ripieno.testing.search_spaces import spaces
 from ripieno.testing.simulated_search import SimulatedSearch, score_bowl
 

@@ -16,8 +16,7 @@ from ripieno.orchestrator.engine.spaces.search_space import Choice, Config, Floa
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space
 from ripieno.orchestrator.engine.spaces.trial_score import WORST
 from ripieno.orchestrator.search.methods.searcher_interface import Checkpoint, Scope, Segment
-from ripieno.orchestrator.search.methods.searchers import Pbt
-from ripieno.orchestrator.search.methods.searchers.population_based_training import perturb_config
+from ripieno.orchestrator.search.methods.searchers.population_based_training import Pbt, perturb_config
 from ripieno.testing.search_spaces import TRAINING, spaces
 from ripieno.testing.simulated_search import SimulatedSearch, copy_searcher, score_bowl
 

@@ -9,7 +9,7 @@ import pytest
 from ripieno.orchestrator.engine.spaces.search_space import Float, Parameter, Space
 from ripieno.orchestrator.search.methods.pruners import HalvingPruner, MedianPruner
 from ripieno.orchestrator.search.methods.searcher_interface import Scope
-from ripieno.orchestrator.search.methods.searchers import Median
+from ripieno.orchestrator.search.methods.searchers.median_stopping import Median
 from ripieno.orchestrator.search.methods.trial_resources import TrialResources
 
 RANDOM = Random(0)

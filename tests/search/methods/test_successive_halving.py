@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 
 from ripieno.orchestrator.engine.spaces.trial_score import WORST, rank_trials, to_score
 from ripieno.orchestrator.search.methods.searcher_interface import Checkpoint, Scope, Segment
-from ripieno.orchestrator.search.methods.searchers import Asha, SuccessiveHalving
+from ripieno.orchestrator.search.methods.searchers.asha_and_hyperband import Asha
+from ripieno.orchestrator.search.methods.searchers.successive_halving import SuccessiveHalving
 from ripieno.orchestrator.search.methods.successive_halving_brackets import compute_rung_budgets, count_survivors
 from ripieno.testing.search_spaces import TRAINING
 from ripieno.testing.simulated_search import SimulatedSearch, score_bowl

@@ -19,7 +19,9 @@ from ripieno.orchestrator.search.methods.hyperparameter_importance import comput
 from ripieno.orchestrator.search.methods.optuna_adapter import build_study, speed_up_space_inference, use_scipy_cdfs
 from ripieno.orchestrator.search.methods.samplers import BEST, ModelBasedSampler, make_tpe_sampler, truncate_history
 from ripieno.orchestrator.search.methods.searcher_interface import Scope, TrialRecord
-from ripieno.orchestrator.search.methods.searchers import Asha, RandomSearch, Tpe
+from ripieno.orchestrator.search.methods.searchers.asha_and_hyperband import Asha
+from ripieno.orchestrator.search.methods.searchers.bayesian_optimization import Tpe
+from ripieno.orchestrator.search.methods.searchers.random import RandomSearch
 from ripieno.testing.search_spaces import TRAINING
 from ripieno.testing.simulated_search import SimulatedSearch, copy_searcher, dump_state, score_bowl
 

@@ -23,7 +23,7 @@ from ripieno.orchestrator.search.methods.searcher_interface import Scope
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import SegmentQueue, TrainingSegment, TrialPlan
 from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
 from ripieno.orchestrator.search.strategy.trial_records import Status
-from ripieno.orchestrator.train.backup_workers import First
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import First
 from tests.support.invariant_checking_core import CheckedCore
 
 SPACE = Space((Parameter("optimizer.lr", Float(0.0, 1.0)),))

@@ -16,7 +16,7 @@ from ripieno.orchestrator.federate.strategy.fedbuff import BufferedFederation
 from ripieno.orchestrator.federate.strategy.secure_aggregation import SecureFederation
 from ripieno.orchestrator.federate.strategy.settings_and_metrics import FederationSettings, Rounds
 from ripieno.orchestrator.federate.strategy.synchronous_rounds import Federation
-from ripieno.orchestrator.train.backup_workers import Deadline
+from ripieno.orchestrator.train.backup_workers.deadline_and_min_results import Deadline
 from tests.support.toy_problems.toy_problem import Answer, Case, Kinds
 from tests.support.toy_problems.train import SIZE, compressed, evaluate, init
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core.messages import Evidence
-from ripieno.orchestrator.train.backup_workers import MIN_RESULTS, Deadline, MinimumResults
+from ripieno.orchestrator.train.backup_workers.deadline_and_min_results import MIN_RESULTS, Deadline, MinimumResults
 from ripieno.testing.random_quorum_inputs import evidences
 
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from ripieno.orchestrator.engine.core.messages import Evidence, RoundTrip
-from ripieno.orchestrator.train.backup_workers import Static
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Static
 from ripieno.orchestrator.train.backup_workers.round_time_estimates import RoundTimes
 from ripieno.orchestrator.train.backup_workers.round_time_monte_carlo import (
     estimate_round_times,

@@ -10,8 +10,12 @@ import pytest
 from ripieno.orchestrator.engine.components import QUORUMS, make_quorum
 from ripieno.orchestrator.engine.core.messages import Arrivals, Decision, Evidence, RoundTrip
 from ripieno.orchestrator.train import backup_workers as quorum
-from ripieno.orchestrator.train.backup_workers import AdaSync, Dbw, Dynamic, First, Full, Rate, Static
+from ripieno.orchestrator.train.backup_workers.adasync_quorum import AdaSync
+from ripieno.orchestrator.train.backup_workers.dynamic_backup_workers import Dynamic
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import First, Full, Static
 from ripieno.orchestrator.train.backup_workers.fixed_batch_deadline import FixedBatchDeadline
+from ripieno.orchestrator.train.backup_workers.max_throughput_quorum import Rate
+from ripieno.orchestrator.train.backup_workers.original_dynamic_backup_workers import Dbw
 from ripieno.orchestrator.train.backup_workers.worker_speed_and_batch_cost import find_causes
 
 STEP = {"loss": 1.0, "sum_norm2": 20.0, "norm2": 1.0, "k": 4, "learning_rate": 0.1, "momentum": 0.0}
@@ -143,9 +147,8 @@ def test_invalid_options_are_rejected_by_name(name: str, options: dict[str, Any]
         make_quorum(name, **options)
 
 
-def test_all_exported_names_exist() -> None:
-    assert all(hasattr(quorum, name) for name in quorum.__all__)
-    assert {quorum_class.__name__ for quorum_class in QUORUMS.values()} < set(quorum.__all__)
+def test_all_registered_names_exist() -> None:
+    assert {quorum_class.__module__.rpartition(".")[0] for quorum_class in QUORUMS.values()} == {quorum.__name__}
 
 
 @pytest.mark.parametrize(("forgets", "limit_s"), [(True, 2), (False, 3600)])

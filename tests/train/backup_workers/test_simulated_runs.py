@@ -9,7 +9,11 @@ from statistics import fmean, median
 import pytest
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
-from ripieno.orchestrator.train.backup_workers import AdaSync, Dbw, Dynamic, Full, Rate, Static
+from ripieno.orchestrator.train.backup_workers.adasync_quorum import AdaSync
+from ripieno.orchestrator.train.backup_workers.dynamic_backup_workers import Dynamic
+from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Full, Static
+from ripieno.orchestrator.train.backup_workers.max_throughput_quorum import Rate
+from ripieno.orchestrator.train.backup_workers.original_dynamic_backup_workers import Dbw
 from tests.support.soak_marks import soak_only
 from tests.train.backup_workers.digits_regression import digits
 from tests.train.backup_workers.sgd_simulation import (
