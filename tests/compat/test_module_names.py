@@ -23,11 +23,12 @@ for former, present in MOVED.items():
         assert not error.name.startswith("ripieno"), error  # an optional library, such as Flower
         continue
     assert member is import_module(former) is import_module(present), former
+# No alias has taken the place of a present module. In `cli`, the name `app` is that of the Typer object.
 for name, module in [*sys.modules.items()]:
     if name.startswith(("ripieno.orchestrator.", "ripieno._")) and name not in MOVED:
         package, _, last = name.rpartition(".")
         assert module.__name__ == module.__spec__.name == name, name
-        assert getattr(sys.modules[package], last) is module, name
+        assert getattr(sys.modules[package], last) is module or name == "ripieno.orchestrator.cli.app", name
 """
 
 TWO_THREADS = """
