@@ -57,7 +57,8 @@ def test_the_table_has_exactly_the_released_names_that_are_gone():
 def test_the_source_names_only_modules_that_exist():
     """Lower packages name some modules in strings, which neither mypy nor import-linter follows."""
     present = list_modules(ROOT)
-    allowed = {"ripieno.orchestrator.tune_adapter.user_objects"}  # compared with the names in stored pickles
+    in_pickles = ("tune_adapter.user_objects", "search_objectives.objective_function_runner")
+    allowed = {f"ripieno.orchestrator.{name}" for name in in_pickles}
     for file in (file for folder in SOURCE_FOLDERS for file in (ROOT / folder).rglob("*.py") if file != ROOT / TABLE):
         for name in re.findall(r'"(ripieno\.(?:orchestrator|_shared|_api)[\w.]*\w)[":]', file.read_text()):
             module, _, last = name.rpartition(".")

@@ -15,6 +15,7 @@ from typing import get_args, get_type_hints
 import pytest
 
 from ripieno.cluster.launchers.ray_actor import Host
+from ripieno.orchestrator.search.trials.objective_function_runner import Failed, Loaded
 from tests.compat.release_installation import ROOT
 from tests.controller.test_nodes import CODE
 
@@ -145,6 +146,13 @@ def test_a_released_request_is_completed_with_defaults(name):
         else:
             received = kind(*fields)
         assert received == kind(**{field: field for field in fields})
+
+
+@pytest.mark.parametrize("answer", [Loaded(""), Failed("no such function")])
+def test_the_answer_to_an_engines_check_of_its_objective_has_the_released_module(answer):
+    pickled = pickle.dumps(answer)
+    assert b"ripieno.orchestrator.search_objectives.objective_function_runner" in pickled
+    assert type(pickle.loads(pickled)) is type(answer)
 
 
 @pytest.mark.parametrize("name", ENTRY_POINTS)
