@@ -67,7 +67,7 @@ test-all: test   ## then the slow tests: contracts, integration, end-to-end, fau
 
 test-change: test ## then the main paths, and all tests of the packages that differ from BASE (default: origin/HEAD)
 	@folder=$$(mktemp -d) && trap 'rm -rf "$$folder"' EXIT && $(BIN)/python -m tests.ci.selection "$$folder" && \
-	  $(PYTEST) -m '' --selection "$$folder/selected"
+	  $(PYTEST) -m '' --selection="$$folder/selected"
 
 soak: $(STAMP)   ## long tests, then randomized tests with new seeds, for FOR seconds (default 600)
 	@seed=$$(date +%s); half=$$(($(or $(FOR),600) / 2)); end=$$((SECONDS + 2 * half)); \

@@ -1,7 +1,7 @@
 """The slow tests of one CI run: the main paths, the day's share, and as many of the change's tests as fit.
 
 `python -m tests.ci.selection FOLDER` prints what it selects and leaves out. It writes the IDs of the selected tests to
-FOLDER/selected, for `pytest -m '' --selection`, and those that did not fit to FOLDER/left-out.
+FOLDER/selected, for `--selection=FILE`, and those that did not fit to FOLDER/left-out.
 """
 
 import argparse

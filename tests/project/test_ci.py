@@ -96,11 +96,11 @@ def test_a_change_runs_its_packages_tests_and_the_count_notices_a_gap(run, tmp_p
     assert list_files(tmp_path, "selected") == {"tests/train/test_train.py"}
     assert (tmp_path / "plan/remarks").read_text() == ""
     assert run("pytest", "-m", "not slow and not soak") == 0
-    assert run("pytest", "--selection", "plan/selected", "-m", "slow") == 0
+    assert run("pytest", "--selection=plan/selected", "-m", "slow") == 0
     capfd.readouterr()
     assert run("tests.ci.final_count", "plan") == 1
     assert set(re.findall(r"tests/(\w+)/\w+.py::(\w+)", capfd.readouterr().err)) == {("train", "test_long")}
-    assert run("pytest", "--selection", "plan/selected", "--not-passed") == 0
+    assert run("pytest", "--selection=plan/selected", "--not-passed") == 0
     assert run("tests.ci.final_count", "plan") == 0
     outcomes = (tmp_path / "outcomes").read_text()
     assert [outcomes.count(name) for name in ("test_slow", "test_long", "test_search.py::test_long")] == [1, 20, 0]
@@ -137,7 +137,7 @@ def test_the_main_paths_always_run_and_none_may_be_skipped(run, tmp_path, capfd)
     main_paths.write_text(f"one {file}::test_slow\nanother soak {file}::test_long[3]\n")
     assert run("tests.ci.selection", "plan", "--seconds", "0") == 0
     assert (tmp_path / "plan/selected").read_text().split() == [f"{file}::test_slow", f"{file}::test_long[3]"]
-    assert run("pytest", "-m", "not slow and not soak") == run("pytest", "--selection", "plan/selected") == 0
+    assert run("pytest", "-m", "not slow and not soak") == run("pytest", "--selection=plan/selected") == 0
     assert run("tests.ci.final_count", "plan") == 0
     main_paths.write_text(f"one {file}::test_skipped\nanother soak {file}::test_long[20]\n")
     capfd.readouterr()
