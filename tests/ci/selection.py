@@ -16,6 +16,9 @@ from tests.ci.changes import find_base, find_owner, list_changed_files, list_nea
 from tests.ci.durations import DAYS, PROCESSES, read_durations
 from tests.ci.records import Case, collect_cases, read_main_paths, read_results
 
+MIN_CHANGE_S = 480.0
+"""The change's tests get this time even if the main paths and the share leave less."""
+
 
 class Selection(NamedTuple):
     main: list[Case]
@@ -28,7 +31,7 @@ class Selection(NamedTuple):
         return [*self.main, *self.share, *self.change]
 
 
-def select(cases, durations, day, main_paths, packages, nearest, time_s):
+def select(cases, durations, day, main_paths, packages, nearest, time_s, min_change_s=0.0):
     """Select among the slow tests. The main paths and the day's share are due, whatever the time.
 
     Args:
@@ -36,6 +39,7 @@ def select(cases, durations, day, main_paths, packages, nearest, time_s):
         packages: Those that the change touches.
         nearest: The test files that the change touches directly.
         time_s: The time for all of them, on the machine of the recorded durations.
+        min_change_s: The least time for the change's tests.
     """
     slow = [case for case in cases if not case.is_quick]
     main = [case for case in slow if not case.names.isdisjoint(main_paths)]
@@ -54,6 +58,7 @@ def select(cases, durations, day, main_paths, packages, nearest, time_s):
 
     selection = Selection(main, share, [], [])
     files_s = sum_by_file(main + share, durations)
+    time_s = max(time_s, files_s.total() / PROCESSES + min_change_s)
     left_s = PROCESSES * time_s - files_s.total()
     for case in sorted(wanted, key=ranks.get):
         seconds = durations.estimate_s(case)
@@ -93,7 +98,8 @@ def main():
     slowdown = durations.measure_slowdown(cases, read_results())
     time_s = (options.seconds - (time.monotonic() - started_s)) / slowdown
     main_paths = {name for _, name in read_main_paths()}
-    selection = select(cases, durations, options.day, main_paths, packages, nearest, time_s)
+    min_change_s = MIN_CHANGE_S / slowdown if options.day else 0.0
+    selection = select(cases, durations, options.day, main_paths, packages, nearest, time_s, min_change_s)
 
     print(
         f"{len(changed):,} files have changed since {base[:8] or 'no known commit'}, in: {', '.join(packages) or '-'}"

@@ -49,6 +49,12 @@ def test_each_test_of_a_package_is_selected_or_named_as_left_out(time_s):
     assert not selection.change or sum(map(durations.estimate_s, selection.due)) <= PROCESSES * time_s
 
 
+def test_a_long_share_does_not_displace_the_change():
+    cases, durations = draw_suite(0)
+    change = select(cases, durations, 1, set(), ["search"], set(), 0, min_change_s=60).change
+    assert sum(map(durations.estimate_s, change)) == pytest.approx(PROCESSES * 60, rel=0.1)
+
+
 def test_every_function_runs_once_before_any_runs_twice():
     cheap = [Case(f"tests/train/test_a.py::test_cheap[{number}]", SLOW) for number in range(50)]
     costly = Case("tests/train/test_a.py::test_costly", SLOW)
