@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from importlib import import_module
 from traceback import walk_stack
 from typing import Any
@@ -19,10 +20,12 @@ from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import SCRIPT_EPOCHS, SCRIPT_TOTAL_EPOCHS
 from ripieno.orchestrator.scripts.checkpointing.autosave import Autosave
+from ripieno.orchestrator.scripts.checkpointing.loop_state import DeclaredValues, LoopState
 from ripieno.orchestrator.scripts.evaluation.batch_coverage import map_batches
 from ripieno.orchestrator.scripts.introspection.deferred_outputs import copy_value, is_deferred
 from ripieno.orchestrator.scripts.kept_loop.missed_iterations import KeptLoop
 from ripieno.orchestrator.scripts.kept_loop.shared_loader import SharedLoader
+from ripieno.orchestrator.scripts.launch.replacements import is_replacement
 from ripieno.orchestrator.scripts.ranks.default_process_group import connect_rank
 from ripieno.orchestrator.scripts.ranks.rank_connections import Rank
 from ripieno.orchestrator.scripts.ranks.ray_train import unwrap_prepared_model
@@ -140,6 +143,8 @@ class BackupWorkers(nn.Module):
                 self._replica.registered.register(item)
             else:
                 self._register_alone(item)
+        if self._autosave is not None:
+            self._autosave.settings.note(state)
 
     def register_local(self, *state: Any) -> None:
         """Add state that is this rank's own, such as its position in a stream. Call it before the loop.
@@ -194,15 +199,37 @@ class BackupWorkers(nn.Module):
         Returns:
             An iterator over the epoch numbers.
         """
-        hooks, epochs = self._hooks, range(*bounds)
+        return self._iterate_epochs(range(*bounds), is_declared=False)
+
+    @property
+    def is_resumed(self) -> bool:
+        """True if this process continues an earlier one's training, after a stop or in place of a lost rank."""
+        return is_replacement() or (self._autosave is not None and self._autosave.is_resumed())
+
+    def _declare_state(self, objects: list[Any], values: dict[str, Any], device: torch.device) -> LoopState:
+        """Do the work of `register_state`."""
+        loop = LoopState(partial(self._iterate_epochs, is_declared=True), lambda: self.is_resumed)
+        vars(loop).update(values)
+        declared = DeclaredValues(vars(loop), device)
+        self.register(*objects, declared)
+        if self._autosave is not None:
+            self._autosave.declare_values(declared)
+        return loop
+
+    def _iterate_epochs(self, planned: range, *, is_declared: bool) -> Iterator[int]:
+        hooks = self._hooks
+        epochs = planned
         if self._replica is not None and self._replica.state.is_joining and hooks.epoch is not None:
             epochs = range(hooks.epoch, epochs.stop, epochs.step)
-        for epoch in epochs if self._autosave is None else self._autosave.follow_epochs(epochs):
+        follow: Callable[[range], Iterator[int]] = iter
+        if self._autosave is not None:
+            follow = self._autosave.declare_epochs if is_declared else self._autosave.follow_epochs
+        for epoch in follow(epochs):
             hooks.enter_epoch(epoch)
-            self._report_epochs(epoch, range(*bounds))
+            self._report_epochs(epoch, planned)
             yield epoch
         hooks.enter_epoch(None)
-        self._report_epochs(epochs.stop, range(*bounds))
+        self._report_epochs(epochs.stop, planned)
 
     def _open_autosave(self) -> Autosave | None:
         self._autosave = self._autosave or open_workers_autosave(self.module, self._hooks)

@@ -11,7 +11,7 @@ from inspect import CO_OPTIMIZED
 from itertools import takewhile
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 LIBRARIES = {
     *("ripieno", "torch", "accelerate", "transformers", "lightning", "pytorch_lightning", "deepspeed", "ray"),
@@ -19,6 +19,43 @@ LIBRARIES = {
 }
 INTERMEDIARIES = {"ripieno", "torch", "tqdm", "typing_extensions", "lightning_utilities", *sys.stdlib_module_names}
 """Packages that only pass a call on."""
+
+
+class Scope(NamedTuple):
+    """A function or a module that is running. A module's `variables` are its `module_variables`."""
+
+    module: str
+    function: str
+    file: str
+    first_line: int
+    line: int
+    variables: dict[str, Any]
+    module_variables: dict[str, Any]
+
+
+def list_scopes() -> list[Scope]:
+    """Return those of this thread's script, outermost first, without the standard library's."""
+    frames = (frame for frame in list_script_frames() if _get_package(frame) not in sys.stdlib_module_names)
+    return list(map(_read_scope, frames))[::-1]
+
+
+def read_generator_scope(generator: Any) -> Scope | None:
+    """Return None if the generator has ended."""
+    return None if generator.gi_frame is None else _read_scope(generator.gi_frame)
+
+
+def _read_scope(frame: FrameType) -> Scope:
+    code = frame.f_code
+    is_module = frame.f_locals is frame.f_globals
+    return Scope(
+        module=str(frame.f_globals.get("__name__")),
+        function=code.co_qualname,
+        file=code.co_filename,
+        first_line=code.co_firstlineno,
+        line=frame.f_lineno,
+        variables=frame.f_globals if is_module else read_locals(frame),
+        module_variables=frame.f_globals,
+    )
 
 
 def list_script_frames() -> Iterator[FrameType]:

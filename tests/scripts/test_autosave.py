@@ -37,11 +37,11 @@ class Run:
         self.channel = open_channel(self.folder, interval_s)
         if options.pop("has_rival", False):
             RankChannel(self.channel.settings, 0)
-        variables = {"WORLD_SIZE": str(ranks), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
-        variables |= {"GLOO_SOCKET_IFNAME": "lo", **(self.channel.make_variables() if saves else {})}
         output = self.folder / "output"
         output.write_text("")
         (self.folder / "notes").write_text("")
+        variables = {"WORLD_SIZE": str(ranks), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+        variables |= {"GLOO_SOCKET_IFNAME": "lo", **(self.channel.make_variables() if saves else {})}
         commands = (
             Command(
                 "tests.support.own_loops.stopped:run",

@@ -19,39 +19,52 @@ from pathlib import Path
 from typing import Any
 from weakref import WeakValueDictionary
 
-import msgspec
 import torch
 import torch.distributed as dist
 from torch import nn
 
 from ripieno._shared.ballots import Wish
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.scripts.audit.state_audit import StateAudit
 from ripieno.orchestrator.scripts.checkpoint_interfaces import Peers, TrainingState
 from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import CheckpointFolder, Manifest
 from ripieno.orchestrator.scripts.checkpointing.checkpoint_writer import CheckpointWriter, SaveFailed
+from ripieno.orchestrator.scripts.checkpointing.declared_epochs import DeclaredEpochs
+from ripieno.orchestrator.scripts.checkpointing.held_state import HeldState
+from ripieno.orchestrator.scripts.checkpointing.loop_state import DeclaredValues
 from ripieno.orchestrator.scripts.checkpointing.rank_record import (
     EpochStart,
     RankRecord,
     get_checkpoint_dir,
+    relocate_paths,
     write_record,
 )
+from ripieno.orchestrator.scripts.checkpointing.registered_settings import RegisteredSettings
 from ripieno.orchestrator.scripts.checkpointing.resumption import Resumption
 from ripieno.orchestrator.scripts.checkpointing.sample_description import describe_samples
+from ripieno.orchestrator.scripts.checkpointing.stream_trace import StreamTrace
+from ripieno.orchestrator.scripts.checkpointing.summed_gradients import SummedGradients
 from ripieno.orchestrator.scripts.checkpointing.training_description import (
     describe_training,
     estimate_size_bytes,
+    list_layers,
     list_trainable,
     sum_weights,
 )
+from ripieno.orchestrator.scripts.clock_readings import read_clocks
 from ripieno.orchestrator.scripts.introspection import loop_position
 from ripieno.orchestrator.scripts.introspection.script_variables import ScriptVariables
-from ripieno.orchestrator.scripts.launch.autosave_channel import AUTOSAVE, AutosaveSettings, RankChannel
+from ripieno.orchestrator.scripts.launch import autosave_channel
+from ripieno.orchestrator.scripts.launch.autosave_channel import AutosaveSettings, RankChannel
+from ripieno.orchestrator.scripts.launch.replacements import is_replacement
 from ripieno.orchestrator.scripts.loading import data_order
 from ripieno.orchestrator.scripts.ranks.script_group import ScriptGroup
 
 FIRST_CHECK_S = 3.0
 POLL_S = 0.05
 OWN_CHECKPOINT = "the script loads a checkpoint of its own"
+ANOTHER_LOOP = "training goes on in another loop than the one in which it began"
+CHANGED_LOOPS = "the script's loops have changed"
 SECOND_TRAINING = "the command trains more than once"
 UNREACHABLE = "a node cannot reach the run's folder. Point `state` or `storage` to a place that all nodes share"
 
@@ -60,12 +73,13 @@ _latest: WeakValueDictionary[int, Autosave] = WeakValueDictionary()  # by proces
 
 def open_autosave(state: TrainingState, device: torch.device) -> Autosave | None:
     """Return the checkpoints of the training that is being set up, or None outside a command. The caller keeps them."""
-    if AUTOSAVE not in os.environ:
+    settings = autosave_channel.read_settings()
+    if settings is None:
         return None
     earlier = _latest.get(os.getpid())
     if earlier is not None:
         earlier.close()
-    autosave = Autosave(msgspec.json.decode(os.environ[AUTOSAVE], type=AutosaveSettings), state, device)
+    autosave = Autosave(settings, state, device)
     _latest[os.getpid()] = autosave
     return autosave
 
@@ -79,11 +93,33 @@ def find_autosave(model: nn.Module | None = None) -> Autosave | None:
     return autosave if any(id(part) in saved for part in model.modules()) else None
 
 
+def is_resumed() -> bool:
+    """Tell whether this process continues an earlier one's training, after a stop or in place of a lost rank.
+
+    It works from a script's first line and under any framework, so it can guard the lines that refuse, clear or fill an
+    output folder. If the checkpoint then turns out to be unusable, the script starts again, and gets False.
+
+    Returns:
+        False if training begins at its first step.
+    """
+    settings = autosave_channel.read_settings()
+    if is_replacement() or settings is None or not settings.folder:
+        return is_replacement()
+    if (autosave := find_autosave()) is not None:
+        return autosave.is_resumed()
+    folder = CheckpointFolder(Path(settings.folder))
+    if autosave_channel.has_any_rank_trained(settings) or folder.read_refusal() or folder.find_latest() is None:
+        return False
+    autosave_channel.note_promise(settings)
+    return True
+
+
 class Autosave:
     """The script's thread owns all fields.
 
     Attributes:
         loaders: Further loaders whose counters are saved.
+        settings: Those in the registered dicts.
         resumption: None unless the script is on its way to a checkpoint's step.
         has_stepped: This process has finished a step.
     """
@@ -91,7 +127,10 @@ class Autosave:
     def __init__(self, settings: AutosaveSettings, state: TrainingState, device: torch.device) -> None:
         self.state = state
         self.loaders: list[Any] = []
+        self.settings = RegisteredSettings()
+        self.settings.note(state.list_objects())
         self._epoch: int | None = None  # of `follow_epochs`
+        self._declared: DeclaredEpochs | None = None
         self.resumption: Resumption | None = None
         self.has_stepped = False
         self._settings = settings
@@ -102,10 +141,13 @@ class Autosave:
         self._channel = RankChannel(settings, self._rank)
         self._folder = CheckpointFolder(Path(settings.folder))
         self._identity = describe_training(state)
-        self._outer_loops = {loop.key for loop in loop_position.list_running_loops()}
+        self._outer_loops = loop_position.mark_position()
         self._is_lead = self._rank == 0
         self._said: set[str] = set()
-        self._variables: ScriptVariables | None = None  # from the first step on
+        self._held = HeldState(state)
+        self._variables: ScriptVariables | None = None  # from the first step on, unless the loop is declared
+        self._has_begun = False
+        self._has_resumed = False
         self._step = -1
         self._earlier_steps = 0
         self._has_compared = False
@@ -117,7 +159,8 @@ class Autosave:
             settings, self._channel, estimate_size_bytes(state), latest.path.name if latest else ""
         )
         if latest is not None and not self._has_joined:
-            self.resumption = Resumption(latest, self._rank, self._world_size, device, self._may_jump)
+            self.resumption = Resumption(latest, self._rank, self._world_size, device, self.settings, self._may_jump)
+        self.audit = StateAudit(self._held.list_holdings, self._held.advise)
 
     # -- before the loop --------------------------------------------------------------------------------------------
 
@@ -141,10 +184,22 @@ class Autosave:
 
     def begin_resumption(self) -> Resumption | None:
         """Load the checkpoint, unless the script has loaded its own."""
-        self._review_state()
+        self.review_state()
         if self.resumption is not None and not self.resumption.has_begun:
             self.resumption.begin(self.state)
         return self.resumption
+
+    def is_resumed(self) -> bool:
+        """Tell the script whether it resumes. It starts again if that turns out to be untrue."""
+        if self.resumption is not None:
+            autosave_channel.note_promise(self._settings)
+        return self.resumption is not None or self._has_resumed
+
+    def declare_values(self, values: DeclaredValues) -> None:
+        """Add the values of `register_state`, and restore them at once."""
+        self.state.values = values
+        if self.resumption is not None and self.resumption.record.values and self.is_resumed():
+            self.resumption.load_values(self.state)
 
     def follow_epochs(self, epochs: range) -> Iterator[int]:
         """Yield the epochs that are left for `BackupWorkers.epochs`."""
@@ -158,12 +213,42 @@ class Autosave:
             yield epoch
         self.close()
 
+    def declare_epochs(self, epochs: range) -> Iterator[int]:
+        """Yield the epochs that are left for `LoopState.epochs`."""
+        if self.has_stepped or not epochs:
+            if epochs:
+                self.abandon(ANOTHER_LOOP)
+            yield from epochs
+            return
+        self._declared = DeclaredEpochs(self.audit)
+        self._held.is_declared = True
+        self._has_begun = False  # in case the script has looked at a batch
+        self._variables = None
+        self._first_loops = {"epochs": epochs.start}
+        if (resumption := self.resumption) is not None:
+            epoch = resumption.record.epoch
+            if not resumption.record.is_declared or epoch is None or epoch not in epochs:
+                self._drop_resumption(CHANGED_LOOPS)
+            elif self._may_jump("epochs", epochs.start):
+                epochs = range(epoch, epochs.stop, epochs.step)
+        try:
+            for epoch in epochs:
+                self._epoch = epoch
+                yield epoch
+                if self.resumption is not None:
+                    self._restart("the saved epoch has ended without a step. Loop over `epochs` directly")
+                self._declared.end_epoch()
+            if not self._has_begun:
+                self.abandon("the epochs have ended without a step. Loop over `epochs` directly")
+        finally:
+            self.close()
+
     def close(self) -> None:
         """End the training. Its checkpoints stay until the run is done."""
         self._drop_resumption()
         if _latest.get(os.getpid()) is self:
             del _latest[os.getpid()]
-        if self._variables is not None and self._channel.status.is_training:
+        if self._has_begun and self._channel.status.is_training:
             self._channel.status.is_training = False
             self._channel.status.save_s = None
             self._channel.send_status()
@@ -181,9 +266,12 @@ class Autosave:
         """
         self._peers = peers
         loaders = [loader, *self.loaders]
+        self._held.begin_pass(loaders)
+        if self._declared is not None:
+            self._declared.begin_pass()
         if not self._has_compared and not self._has_joined:
             self._has_compared = True
-            self._review_state()
+            self.review_state()
             if skipped and not self.state.is_framework:
                 self.give_up(OWN_CHECKPOINT)
             if self._earlier_steps:
@@ -192,7 +280,7 @@ class Autosave:
             self._require_same_checkpoint()
         if self.is_resuming:
             assert self.resumption is not None
-            self._variables = None  # in case the script has looked at a batch
+            self._has_begun = False  # in case the script has looked at a batch
             resumed = self.resumption.begin_epoch(self.state, peers, loaders, accumulate)
             skipped = skipped if skipped and self.state.is_framework else resumed
         self._epoch_start = EpochStart(
@@ -203,10 +291,17 @@ class Autosave:
         )
         return skipped
 
+    def trace_stream(self) -> StreamTrace:
+        """Return the notes for a pass that a resumed script reads again. Call it after `begin_epoch`."""
+        resumption = self.resumption if self.is_resuming else None
+        draws = resumption.record.draws if resumption is not None and resumption.is_same_rank else None
+        self._held.stream = StreamTrace(draws or {})
+        return self._held.stream
+
     @property
     def is_resuming(self) -> bool:
         """True in the loop that has saved, until its first step. Elsewhere, a script may only look at a batch."""
-        if self.resumption is None:
+        if self.resumption is None or self.resumption.record.is_declared != (self._declared is not None):
             return False
         return list(self.resumption.record.loops) == [loop.key for loop in self._list_loops()]
 
@@ -225,7 +320,7 @@ class Autosave:
             get_order: Returns indices or samples that a resumed epoch must have at this point too.
         """
         step = self._peers.count_steps(self._step + 1)
-        self.has_stepped |= self._variables is not None and step > self._step
+        self.has_stepped |= self._has_begun and step > self._step
         self._step = step
         if self.is_resuming and not self.has_stepped:
             self._finish_resumption(get_order)
@@ -233,6 +328,8 @@ class Autosave:
             self._begin_training()
         else:
             self._note_step()
+        if self._declared is not None:
+            self._declared.reach_step()
         wish = self._peers.agree(self.read_wish())
         if wish and not self._is_before_enumeration(batches):
             self._carry_out(wish, batches, get_order)
@@ -255,7 +352,7 @@ class Autosave:
             return SECOND_TRAINING
         return self._folder.read_refusal()
 
-    def _review_state(self) -> None:
+    def review_state(self) -> None:
         """Drop a checkpoint that is not this training's. The script has registered all its objects by now."""
         resumption = self.resumption
         if self._has_joined or (resumption is not None and resumption.has_begun):
@@ -266,6 +363,10 @@ class Autosave:
         for name, value in () if resumption is None else resumption.record.identity.items():
             if self._identity.get(name, value) != value:
                 self._drop_resumption(f"{name} changed")
+        if resumption is not None and resumption.is_resized and resumption.record.has_own_parameters:
+            self._drop_resumption("each rank has parameters of its own, and the number of ranks changed")
+        if resumption is not None and (obstacle := loop_position.find_jump_obstacle(resumption.record.numbers)):
+            self._drop_resumption(obstacle)
 
     def _may_jump(self, key: str, first: int | None) -> bool:
         earlier = {} if self.resumption is None else self.resumption.record.first_loops
@@ -275,6 +376,8 @@ class Autosave:
 
     def _drop_resumption(self, reason: str = "") -> None:
         if self.resumption is not None:
+            if reason and autosave_channel.is_promised(self._settings):
+                self._restart(reason)
             if reason:
                 step = self.resumption.checkpoint.manifest.step
                 self._say(f"the checkpoint of step {step:,} is not used, because {reason}")
@@ -293,18 +396,22 @@ class Autosave:
 
     def _begin_training(self) -> None:
         loops = self._list_loops()
-        self._first_loops = loop_position.describe_loops(loops)
+        self._has_begun = True
         self._trainable = list_trainable(self.state)
-        self._variables = ScriptVariables(self.state, [loop.path for loop in loops])
+        if self._declared is None:
+            self._first_loops = loop_position.describe_loops(loops)
+            self._variables = ScriptVariables(self.state, [loop.path for loop in loops])
+        self.audit.begin_training()
         self._check_at_s = time.monotonic() + FIRST_CHECK_S
         self._step_s = 0.0
         self._writer.begin_interval()
         if self._obstacle == SECOND_TRAINING:  # a restart may skip the first training, and must not get its state
             self._folder.keep_only()
         reached = 0 if self._obstacle or self._has_joined else self._folder.read_reached_step()
-        if self.is_resuming or (reached and self.resumption is None):
+        self._repeated = _format_steps(max(0, reached - self._step))
+        if reached and self.resumption is None:
             place = f"continues after step {self._step:,}" if self._step else "has no checkpoint to continue from"
-            self._say(f"training {place}, and repeats {_format_steps(max(0, reached - self._step))}")
+            self._say(f"training {place}, and repeats {self._repeated}")
         self._channel.send_status()
 
     def _finish_resumption(self, get_order: Callable[[], Any]) -> None:
@@ -313,18 +420,37 @@ class Autosave:
         manifest = resumption.checkpoint.manifest
         loops = loop_position.describe_loops(self._list_loops())
         order = data_order.compute_digest(get_order())
-        own = resumption.find_difference(loops, self._epoch_start, order, sum_weights(self.state))
+        own = resumption.find_difference(loops, self._epoch_start, order, self._held.stream, sum_weights(self.state))
         if difference := _find_first(self._peers.gather(own)):
             self._restart(difference)
         self._step = manifest.step
         self._channel.status.saved_at = time.time()
         self._begin_training()
-        assert self._variables is not None
-        resumption.finish(self._variables)
+        resumption.finish(self.state, self._variables)
+        if difference := _find_first(self._peers.gather(self._audit_resumption(resumption))):
+            self._restart(difference)
+        self._say(f"training continues after step {self._step:,}, and repeats {self._repeated}")
+        self._has_resumed = True
         self._first_loops |= {key: value for key, value in resumption.record.first_loops.items() if type(value) is int}
         self.resumption = None
         if resumption.is_resized:
             self._say(f"that step had {manifest.world_size} ranks, so the {self._world_size} ranks get other batches")
+
+    def _audit_resumption(self, resumption: Resumption) -> str:
+        record = resumption.record
+        if not record.evidence:  # format 1
+            return ""
+        verdict = self.audit.verify(
+            record.evidence,
+            relocate=lambda path: str(relocate_paths(path, record.checkpoint_dir)),
+            began_at=self._settings.began_at,
+            skipped=self._list_loop_variables(),
+            is_same_rank=resumption.is_same_rank,
+            restart=self._restart,
+        )
+        for name in verdict.undone:
+            self._say(f"`{name}` has its saved value again, since it is part of a registered object")
+        return verdict.problem
 
     def _restart(self, reason: str) -> None:
         """Have the node start the command again, which then ignores the checkpoints."""
@@ -342,18 +468,17 @@ class Autosave:
         if self.resumption is not None:
             if self.resumption.has_begun:
                 self._restart("its loops have changed")
-            self._drop_resumption("the script's loops have changed")
+            self._drop_resumption(CHANGED_LOOPS)
 
     def _is_before_enumeration(self, batches: int) -> bool:
         """Return whether a loop's `enumerate` may not have set its variable yet. A save then waits for a step."""
         return not batches and any(loop.counts and loop.takes_steps for loop in self._list_loops())
 
     def _carry_out(self, wish: Wish, batches: int, get_order: Callable[[], Any]) -> None:
-        assert self._variables is not None
         began_s = time.monotonic()
         self._check_at_s = inf
-        variables, obstacle = ({}, "") if self._obstacle else self._variables.read_changes()
-        obstacles = self._peers.gather(self._find_obstacle() or obstacle)
+        variables, obstacle = self._read_variables()
+        obstacles = self._peers.gather(obstacle)
         self._is_lead = self._rank == min(obstacles)
         obstacle = _find_first(obstacles) or ("rank 0 is absent" if self.state.is_framework and min(obstacles) else "")
         if not obstacle and wish >= Wish.SAVE and (self.has_stepped or self._has_joined):
@@ -368,11 +493,21 @@ class Autosave:
         if wish is Wish.STOP and (self._channel.is_stop_requested or not self._peers.is_elastic):
             self._wait_for_sigterm()
 
+    def _read_variables(self) -> tuple[dict[str, Any], str]:
+        """Return the inferred variables, and why a checkpoint with them would not do, or ""."""
+        if obstacle := self._find_obstacle():
+            return {}, obstacle
+        variables, obstacle = ({}, "") if self._variables is None else self._variables.read_changes()
+        with self._held.include_variables([] if self._variables is None else self._variables.held):
+            return variables, obstacle or self.audit.find_obstacle(self._list_loop_variables())
+
     def _find_obstacle(self) -> str:
         if lasting := self._obstacle or self._folder.read_refusal():
             return lasting
         if list_trainable(self.state) != self._trainable:
             return "the loop has changed which parameters train"
+        if self._declared is not None:
+            return self._declared.find_obstacle()
         return loop_position.find_loop_obstacle(self._list_loops(), self._first_loops, self._epoch)
 
     def _make_record(
@@ -382,8 +517,11 @@ class Autosave:
         variables: dict[str, Any],
         generators: dict[str, Any],
         own: Any,
+        gradients: str,
     ) -> RankRecord:
         loops = self._list_loops()
+        stream = self._held.stream
+        values = self.state.values
         return RankRecord(
             identity=self._identity,
             first_loops={} if self._has_joined else self._first_loops,
@@ -399,13 +537,25 @@ class Autosave:
             peers=self._peers.describe(),
             own=own,
             checkpoint_dir=get_checkpoint_dir(),
+            is_declared=self._declared is not None,
+            values=values.state_dict() if values else b"",
+            settings=self.settings.list_unchanged(),
+            clocks=tuple(read_clocks()),
+            modes=bytes(layer.training for layer in list_layers(self.state)),
+            gradients=gradients,
+            has_own_parameters=self.state.has_own_parameters,
+            draws=None if stream is None else stream.draws,
+            latest_batch=None if stream is None else stream.digest_latest(),
+            evidence=self.audit.collect_evidence(self._folder.path, get_checkpoint_dir()),
         )
 
     def _save(self, ranks: list[int], make_record: Callable[..., RankRecord], wish: Wish) -> bool:
         def save(folder: Path) -> None:
             own = self.state.save(folder, is_lead=self._is_lead)
-            write_record(folder, self._rank, make_record(generators, own))
+            gradients.write(folder)
+            write_record(folder, self._rank, make_record(generators, own, gradients.file))
 
+        gradients = SummedGradients(self.state, self._peers, self._rank)
         generators = data_order.read_global_generators(self._device)
         manifest = Manifest(self._step, self._world_size, sorted(ranks), {})
         try:
@@ -449,7 +599,12 @@ class Autosave:
 
     def _list_loops(self) -> list[loop_position.RunningLoop]:
         """Return the script's loops that have begun since the training was set up."""
-        return [loop for loop in loop_position.list_running_loops() if loop.key not in self._outer_loops]
+        if self._declared is not None:
+            return []
+        return [loop for loop in loop_position.list_running_loops() if loop.key not in self._outer_loops()]
+
+    def _list_loop_variables(self) -> list[str]:
+        return [loop.statement.variable for loop in self._list_loops()]
 
     def _say(self, line: str) -> None:
         if self._is_lead and line not in self._said:

@@ -20,7 +20,7 @@ from ripieno.orchestrator.engine.storage.safe_file_writes import sync_folder, wr
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.launch.autosave_channel import REACHED_FILE
 
-FORMAT = 1
+FORMAT = 2
 MANIFEST = "manifest.json"
 REFUSAL = "not-resumable"
 

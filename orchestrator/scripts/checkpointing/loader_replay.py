@@ -13,7 +13,7 @@ from ripieno.orchestrator.scripts.loading.data_order import compute_digest
 
 
 class LoaderReplay:
-    """One pass over a loader. Its first batch shows whether a restart gets the same ones.
+    """One pass over a loader. Its first and latest batches show whether a restart gets the same ones.
 
     Args:
         started: An iterator over the loader that a framework has made, and that has read nothing yet.
@@ -37,9 +37,10 @@ class LoaderReplay:
             autosave.give_up("the state of the loader's workers cannot be saved. Pass persistent_workers=False")
         self.position = autosave.begin_epoch(peers, loader, skipped)
         self.skipped = skipped if self._is_stateful else self.position
+        self._trace = None if self._is_stateful else autosave.trace_stream()
 
     def __iter__(self) -> Iterator[Any]:
-        for batch in self._source:
+        for batch in self._source if self._trace is None else self._trace.follow(self._source):
             if self._first is None and not self._is_stateful:
                 self._first = compute_digest(batch)
             yield batch

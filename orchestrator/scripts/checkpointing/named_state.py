@@ -10,46 +10,92 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.scripts.audit.value_digests import is_dense
 from ripieno.orchestrator.scripts.checkpoint_interfaces import TrainingState
 from ripieno.orchestrator.scripts.checkpointing.autosave import Autosave, open_autosave
+from ripieno.orchestrator.scripts.checkpointing.in_place_state import InPlace, has_state_dict, is_fillable
+from ripieno.orchestrator.scripts.checkpointing.loop_state import DeclaredValues, LoopState
+from ripieno.trainers.tensors.checksums import sum_bits
 
 _registered: list[Autosave | None] = [None]
 
 
-def register_state(model: nn.Module, *state: Any) -> None:
-    """Name the state of a `balance` loop, so that `ripieno run` saves it and continues the loop after a stop.
+def register_state(model: nn.Module, /, *state: Any, **values: Any) -> LoopState:
+    """Declare the state of a loop, so that `ripieno run` saves it and continues the loop after a stop.
 
-    Call it once on all ranks, before the loop over epochs. Under another launcher, it does nothing.
+    Call it once on all ranks, before the loop over epochs. Under another launcher, nothing is saved.
 
     Args:
-        model: The model that `balance` gets. It may be sharded. A DeepSpeed engine brings its optimizer and scheduler.
-        *state: The optimizer, and further dicts or objects with `state_dict` and `load_state_dict`.
+        model: The model that `balance` gets. It may be sharded, or a `BackupWorkers`, whose new ranks then copy this
+            state. A DeepSpeed engine brings its optimizer and scheduler.
+        *state: The optimizer, and further objects that the loop changes in place: those with `state_dict` and
+            `load_state_dict`, dicts, lists, arrays, random generators, and simple objects such as meters.
+        **values: Plain values that the loop assigns, such as `best=0.0`. They become attributes of the result.
+
+    Returns:
+        An object with `epochs`, `is_resumed` and the values, which are already restored if the script resumes.
 
     Raises:
-        LoopError: An object is neither, the optimizer is missing, or the model is a `BackupWorkers`.
+        LoopError: An object cannot be restored in place, the optimizer is missing, or a value's name is taken.
+
+    Example:
+        ```python
+        import torch
+        from ripieno.distributed import balance, register_state
+
+        loader = torch.utils.data.DataLoader(torch.ones(8, 4), batch_size=2)
+        model = torch.nn.Linear(4, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        run = register_state(model, optimizer, lowest=float("inf"))
+        for epoch in run.epochs(3):  # a resumed script begins at the saved epoch
+            for step in balance(loader, model):
+                for batch in step:
+                    loss = model(batch).square().mean()
+                    (loss * step.weight).backward()
+                    run.lowest = min(run.lowest, loss.item())
+                optimizer.step()
+                optimizer.zero_grad()
+        ```
     """
     if not isinstance(model, nn.Module):
         raise LoopError(f"the first argument of register_state must be the model, not a {type(model).__name__}.")
-    if type(model).__name__ == "BackupWorkers":
-        raise LoopError("BackupWorkers saves its state by itself. Pass further objects to `model.register`.")
-    objects = [item for item in state if item is not None]
-    for item in objects:
-        if not (isinstance(item, MutableMapping) or (hasattr(item, "state_dict") and hasattr(item, "load_state_dict"))):
-            raise LoopError(
-                f"register_state cannot save a {type(item).__name__}. Pass objects with state_dict and "
-                "load_state_dict, and put other values into a dict."
-            )
+    if taken := [name for name in values if hasattr(LoopState, name)]:
+        raise LoopError(f"register_state cannot keep a value named {taken[0]!r}. Choose another name.")
+    objects = [_adapt(item) for item in state if item is not None]
+    device = next(model.parameters(), torch.empty(0)).device
+    if hasattr(type(model), "_declare_state"):  # `BackupWorkers`
+        loop: LoopState = model._declare_state(objects, values, device)  # type: ignore[operator]
+        return loop
     if not (_is_engine(model) or any(isinstance(item, Optimizer) for item in objects)):
         raise LoopError("register_state has no optimizer. Pass it after the model.")
-    _registered[0] = open_autosave(NamedState(model, objects), next(model.parameters()).device)
+    autosave = open_autosave(NamedState(model, objects), device)
+    _registered[0] = autosave
+    loop = LoopState(iter, bool) if autosave is None else LoopState(autosave.declare_epochs, autosave.is_resumed)
+    vars(loop).update(values)
+    if autosave is not None:
+        autosave.review_state()
+        autosave.declare_values(DeclaredValues(vars(loop), device))
+    return loop
+
+
+def _adapt(item: Any) -> Any:
+    if has_state_dict(item) or isinstance(item, MutableMapping):
+        return item
+    if not is_fillable(item):
+        raise LoopError(
+            f"register_state cannot restore a {type(item).__name__} in place. Pass it by name, as in "
+            "`run = register_state(model, optimizer, best=best)`, and use `run.best` in the loop."
+        )
+    return InPlace(item)
 
 
 class NamedState(TrainingState):
-    """Tensors with a parameter's shape are written once, and can be resharded. Each rank keeps the rest."""
+    """Tensors with a parameter's shape are written once if they are sharded or equal. Each rank keeps the rest."""
 
     registration = "Pass it to register_state"
 
@@ -68,12 +114,14 @@ class NamedState(TrainingState):
         if self._engine is not None:
             self._engine.save_checkpoint(str(folder), "engine", save_latest=False)
         states = [_read_state(item) for item in self._objects]
-        tensors = {}
-        for key, holder, name, parameter in self._list_entries(states):
-            value = holder[name]
-            if isinstance(value, Tensor) and value.dim() and value.shape == parameter.shape:
-                tensors[key] = value
-                holder[name] = value.dtype
+        entries = list(self._list_entries(states))
+        values = ((key, holder[name], parameter) for key, holder, name, parameter in entries)
+        shaped = {key: value for key, value, parameter in values if _is_shaped_like(value, parameter)}
+        tensors = {key: shaped[key] for key in _list_common_keys(shaped)}
+        self.has_own_parameters = len(tensors) < len(shaped)
+        for key, holder, name, _ in entries:
+            if key in tensors:
+                holder[name] = tensors[key].dtype
         if tensors:
             with _open_library() as library:
                 planner = library.DefaultSavePlanner(dedup_save_to_lowest_rank=True)
@@ -112,6 +160,21 @@ class NamedState(TrainingState):
                 for index, entries in state["state"].items():
                     for name in entries:
                         yield f"optimizer {number}.{index}.{name}", entries, name, parameters[index]
+
+
+def _is_shaped_like(value: Any, parameter: Tensor) -> bool:
+    return isinstance(value, Tensor) and value.dim() > 0 and value.shape == parameter.shape
+
+
+def _list_common_keys(tensors: dict[str, Tensor]) -> list[str]:
+    """Return the keys of the tensors that are sharded, or equal on all ranks that have them. All ranks call it."""
+    if not dist.is_initialized() or dist.get_world_size() == 1:
+        return list(tensors)
+    plain = {key: tensor for key, tensor in tensors.items() if not hasattr(tensor, "to_local") and is_dense(tensor)}
+    own = {key: (tensor.shape, int(sum_bits([tensor.detach()]))) for key, tensor in plain.items()}
+    ranks: list[Any] = [None] * dist.get_world_size()
+    dist.all_gather_object(ranks, own)
+    return [key for key in tensors if key not in own or all(sums.get(key, own[key]) == own[key] for sums in ranks)]
 
 
 @contextmanager

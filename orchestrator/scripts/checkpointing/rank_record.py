@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+from io import BytesIO
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 
 from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import Checkpoint
+
+FORMAT_1_MODES = "training modes"
 
 
 class EpochStart(NamedTuple):
@@ -37,6 +40,15 @@ class RankRecord(NamedTuple):
         order: A digest of the epoch's order.
         weights: A checksum of this rank's trainable parameters.
         peers, own: The results of `Peers.describe` and `TrainingState.save`.
+        is_declared: The loop is over `LoopState.epochs`. Format 1 ends before this field.
+        values: The state of `DeclaredValues`.
+        settings: See `RegisteredSettings.list_unchanged`.
+        clocks: The `Clocks` of the save.
+        modes: Whether each layer is in training mode.
+        gradients: See `SummedGradients.file`.
+        has_own_parameters: See `TrainingState`.
+        draws, latest_batch: Those of a `StreamTrace`.
+        evidence: The result of `StateAudit.collect_evidence`.
     """
 
     identity: dict[str, Any]
@@ -53,6 +65,16 @@ class RankRecord(NamedTuple):
     peers: Any
     own: Any
     checkpoint_dir: str
+    is_declared: bool = False
+    values: bytes = b""
+    settings: dict[Any, Any] | None = None
+    clocks: tuple[float, ...] = (-1e18, 0.0, 1.0)  # no number is a reading of these
+    modes: bytes = b""
+    gradients: str = ""
+    has_own_parameters: bool = False
+    draws: dict[int, Any] | None = None
+    latest_batch: int | None = None
+    evidence: bytes = b""
 
 
 def get_checkpoint_dir() -> str:
@@ -69,11 +91,18 @@ def read_record(checkpoint: Checkpoint, rank: int, device: torch.device) -> Rank
     """Return a rank's record, or the first rank's if it was absent."""
     ranks = checkpoint.manifest.ranks
     file = checkpoint.path / f"rank-{rank if rank in ranks else ranks[0]}.pt"
-    places = {f"{kind}:{number}": str(device) for kind in ("cuda", device.type) for number in range(64)}
-    fields = torch.load(file, map_location=places, weights_only=False)
+    fields = load_on(file, device)
     for name in ("variables", "own"):
         fields[name] = relocate_paths(fields[name], fields["checkpoint_dir"])
+    if FORMAT_1_MODES in fields["variables"]:
+        fields["modes"] = fields["variables"].pop(FORMAT_1_MODES)[0]
     return RankRecord(**fields | {"epoch_start": EpochStart(**fields["epoch_start"])})
+
+
+def load_on(file: Path | BytesIO, device: torch.device) -> Any:
+    """Load a file of `torch.save`, with the tensors of any accelerator on this rank's."""
+    places = {f"{kind}:{number}": str(device) for kind in ("cuda", device.type) for number in range(64)}
+    return torch.load(file, map_location=places, weights_only=False)
 
 
 def relocate_paths(value: Any, earlier: str) -> Any:

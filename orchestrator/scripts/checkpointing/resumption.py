@@ -13,12 +13,18 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
+from torch.optim import Optimizer
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.checkpoint_interfaces import Peers, TrainingState, list_errors
 from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import Checkpoint
 from ripieno.orchestrator.scripts.checkpointing.rank_record import EpochStart, read_record
+from ripieno.orchestrator.scripts.checkpointing.registered_settings import RegisteredSettings
 from ripieno.orchestrator.scripts.checkpointing.sample_description import has_other_samples
+from ripieno.orchestrator.scripts.checkpointing.stream_trace import StreamTrace
+from ripieno.orchestrator.scripts.checkpointing.summed_gradients import load_gradients
+from ripieno.orchestrator.scripts.checkpointing.training_description import list_layers
+from ripieno.orchestrator.scripts.clock_readings import Clocks
 from ripieno.orchestrator.scripts.introspection.loop_position import LoopJumps
 from ripieno.orchestrator.scripts.introspection.script_variables import ScriptVariables
 from ripieno.orchestrator.scripts.loading import data_order
@@ -33,6 +39,7 @@ class Resumption:
     Attributes:
         has_begun: The script's state is no longer that of a first start.
         is_resized: The checkpoint is of another number of ranks.
+        is_same_rank: This rank has saved, among as many ranks.
     """
 
     def __init__(
@@ -41,6 +48,7 @@ class Resumption:
         rank: int,
         world_size: int,
         device: torch.device,
+        settings: RegisteredSettings,
         may_jump: Callable[[str, int | None], bool],
     ) -> None:
         self.checkpoint = checkpoint
@@ -51,12 +59,24 @@ class Resumption:
         self.jumps = LoopJumps(self.record.numbers, may_jump)
         self._rank = rank
         self._device = device
+        self._settings = settings
         self._was_present = rank in checkpoint.manifest.ranks
+        self.is_same_rank = self._was_present and not self.is_resized
 
     def begin(self, state: TrainingState) -> None:
-        self.has_begun = True
-        with self.explain_errors():
+        numbers = self._settings.read()
+        with self.explain_errors(), _keep_groups(state):
+            if self.has_begun:  # the script has the objects of the first load, and may have changed them
+                self.record = self.record._replace(own=read_record(self.checkpoint, self._rank, self._device).own)
+            self.has_begun = True
             state.load(self.checkpoint.path, self.record.own)
+        self.load_values(state)
+        self._settings.repair(self.record.settings or {}, numbers, Clocks(*self.record.clocks))
+
+    def load_values(self, state: TrainingState) -> None:
+        if state.values is not None and self.record.values:
+            with self.explain_errors():
+                state.values.load_state_dict(self.record.values)
 
     def begin_epoch(self, state: TrainingState, peers: Peers, loaders: Sequence[Any], accumulate: int) -> int:
         """Return the number of batches to leave out."""
@@ -71,25 +91,36 @@ class Resumption:
             return record.batches * length // start.length // accumulate * accumulate
         return record.batches
 
-    def find_difference(self, loops: Mapping[str, Any], start: EpochStart, order: int, weights: int) -> str:
+    def find_difference(
+        self, loops: Mapping[str, Any], start: EpochStart, order: int, stream: StreamTrace | None, weights: int
+    ) -> str:
         """Return how the script, just before its step, differs from the one that has saved, or ""."""
         record = self.record
         if self.jumps.pending or _drop_objects(loops) != _drop_objects(record.loops):
             return "its loops did not return to the saved epoch"
-        if self.is_resized or not self._was_present:
+        if not self.is_same_rank:
             return ""
         if start.length != record.epoch_start.length or has_other_samples(start.samples, record.epoch_start.samples):
             return "its data set or batch size differs between starts. Seed any random split"
         if order != record.order:
             return "its loader gives other batches at every start. Derive their order from a seed and the epoch"
+        if stream is not None and record.latest_batch not in (None, stream.digest_latest()):
+            return "its loader gives other batches when it is read again. Give it a random generator of its own"
         if weights != record.weights:
             return "its model does not load the weights that it has saved"
         return ""
 
-    def finish(self, variables: ScriptVariables) -> None:
+    def finish(self, state: TrainingState, variables: ScriptVariables | None) -> None:
+        record = self.record
         self.jumps.finish()
-        variables.restore(self.record.variables)
-        data_order.write_global_generators(self._device, self.record.generators)
+        if variables is not None:
+            variables.restore(record.variables, Clocks(*record.clocks))
+        for layer, mode in zip(list_layers(state), record.modes, strict=False):  # many loops never call `train`
+            layer.training = bool(mode)
+        if record.gradients:
+            with self.explain_errors():
+                load_gradients(state, self.checkpoint.path / record.gradients, is_resized=self.is_resized)
+        data_order.write_global_generators(self._device, record.generators)
         if not self._was_present:  # or it would share another rank's dropout
             torch.manual_seed(int(torch.randint(sys.maxsize >> 1, ())) + self._rank)
 
@@ -103,6 +134,18 @@ class Resumption:
                 f"the checkpoint {self.checkpoint.path} cannot be loaded ({type(error).__name__}: {error}). Undo any "
                 "change to the script, or delete that folder to use the checkpoint before it."
             ) from error
+
+
+@contextmanager
+def _keep_groups(state: TrainingState) -> Iterator[None]:
+    """An optimizer's load replaces its parameter groups, but the script may set a rate through an earlier one."""
+    optimizers = [item for item in state.list_objects() if isinstance(item, Optimizer)]
+    earlier = [list(optimizer.param_groups) for optimizer in optimizers]
+    yield
+    for optimizer, groups in zip(optimizers, earlier, strict=True):
+        for number, (group, loaded) in enumerate(zip(groups, optimizer.param_groups, strict=False)):
+            group.update(loaded)
+            optimizer.param_groups[number] = group
 
 
 def _drop_objects(loops: Mapping[str, Any]) -> dict[str, Any]:

@@ -11,8 +11,8 @@ from torch import nn
 
 from ripieno.orchestrator.scripts.checkpoint_interfaces import TrainingState
 from ripieno.orchestrator.scripts.checkpointing.rank_record import get_checkpoint_dir
-from ripieno.orchestrator.scripts.introspection.loop_position import describe_loops, list_running_loops
 from ripieno.orchestrator.scripts.loading.data_order import compute_digest
+from ripieno.orchestrator.scripts.script_sources import list_enclosing_items
 from ripieno.trainers.tensors.checksums import sum_bits
 
 LAUNCH_OPTION = re.compile(r"--[\w-]*(rank|port|addr|url|world.size)[= ]\S+")
@@ -22,16 +22,19 @@ LAUNCH_OPTION = re.compile(r"--[\w-]*(rank|port|addr|url|world.size)[= ]\S+")
 def describe_training(state: TrainingState) -> dict[str, Any]:
     """Return what tells this training from another of the same command, such as the next fold."""
     arguments = LAUNCH_OPTION.sub("", " ".join(sys.argv[1:]).replace(get_checkpoint_dir(), ""))
-    items = describe_loops(list_running_loops()).values()
     return {
         "the script's command line": compute_digest([Path(sys.argv[0]).name, arguments]),
         "the model": compute_digest([list(parameter.shape) for parameter in _list_parameters(state)]),
-        "the loop around the training": [item for item in items if not isinstance(item, list)],
+        "the loop around the training": list_enclosing_items(),
     }
 
 
 def list_trainable(state: TrainingState) -> list[bool]:
     return [parameter.requires_grad for parameter in _list_parameters(state)]
+
+
+def list_layers(state: TrainingState) -> list[nn.Module]:
+    return [layer for module in state.list_modules() for layer in module.modules()]
 
 
 def estimate_size_bytes(state: TrainingState) -> int:

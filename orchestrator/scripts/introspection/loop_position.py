@@ -2,11 +2,12 @@
 
 Python cannot move a running loop. Running the earlier epochs with no batches would repeat their evaluations and
 overwrite their files. So until the first step, the script's modules get a `range` and an `enumerate` that begin at the
-saved number, in the saved statements only.
+saved number, in the saved statements only. This inference is frozen: a new form of loop uses `LoopState.epochs`.
 """
 
 from __future__ import annotations
 
+import ast
 import dis
 import sys
 from collections import Counter
@@ -18,7 +19,10 @@ from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
 from ripieno.orchestrator.scripts.script_lines import list_script_frames, read_locals
+from ripieno.orchestrator.scripts.script_sources import find_uncalled_use, list_for_statements, list_target_names
 
+PROGRESS_BARS = {"tqdm", "track", "progress_bar"}
+DECLARE = "Loop over the `epochs` of `register_state`"
 COUNTING_WRAPPERS = {"zip", "islice", "cycle", "chain"}
 
 
@@ -31,6 +35,7 @@ class _Statement(NamedTuple):
         head: The request for the next item.
         names: Those that its header uses.
         is_reassigned: Its body sets the variable too.
+        functions: Those that give its items, according to its source text. There are none if it sets an attribute.
     """
 
     name: str
@@ -41,6 +46,7 @@ class _Statement(NamedTuple):
     body: range
     names: frozenset[str]
     is_reassigned: bool
+    functions: frozenset[str]
 
 
 class RunningLoop(NamedTuple):
@@ -65,7 +71,7 @@ class RunningLoop(NamedTuple):
     def counts(self) -> bool:
         """True if a restart can begin it at another number."""
         function = "enumerate" if self.takes_steps else "range"
-        return function in self.statement.names and not self.statement.is_reassigned
+        return function in self.statement.functions and not self.statement.is_reassigned
 
 
 def list_frames() -> list[FrameType]:
@@ -76,6 +82,16 @@ def list_frames() -> list[FrameType]:
 
 def name_frame(frame: FrameType) -> str:
     return f"{frame.f_globals.get('__name__')}:{frame.f_code.co_qualname}"
+
+
+def mark_position() -> Callable[[], set[str]]:
+    """Return a function that gives the keys of the loops around this call. Only that reads their bytecode."""
+    places = [(name_frame(frame), frame.f_code, frame.f_lasti) for frame in list_frames()]
+    return cache(
+        lambda: {
+            f"{name}:{item.name}" for name, code, at in places for item in _list_statements(code) if at in item.body
+        }
+    )
 
 
 def list_running_loops() -> list[RunningLoop]:
@@ -117,15 +133,26 @@ def find_loop_obstacle(loops: Sequence[RunningLoop], first: Mapping[str, Any], e
         subject = f"the loop at {loop.place}"
         if loop.takes_steps and (wrappers := loop.statement.names & COUNTING_WRAPPERS):
             return f"{subject} takes its batches through `{min(wrappers)}`. Iterate over them directly"
+        if not loop.statement.functions:
+            return f"the position of {subject} is unknown. {DECLARE}"
         if loop.counts:
             continue
         if loop.takes_steps:
-            if type(loop.value) is int:
+            if type(loop.value) is int or "enumerate" in loop.statement.names:
                 return f"{subject} has a counter. Call `enumerate` in that line, and do not set its variable"
         elif type(loop.value) is int and loop.value == epoch and "range" not in loop.statement.names:
             epoch = None
-        elif loop.statement.is_reassigned or _describe_item(loop.value) != first[loop.key]:
+        else:
             return f"{subject} would start again. Call `range` in that line, and do not set its variable"
+    return find_jump_obstacle([loop.key for loop in loops if loop.counts])
+
+
+def find_jump_obstacle(keys: Iterable[str]) -> str:
+    """Return why the script would notice the `range` and the `enumerate` of `LoopJumps`, or ""."""
+    for namespace in _list_namespaces(keys):
+        file = str(namespace.get("__file__", "<string>"))
+        if name := find_uncalled_use(file, ("range", "enumerate")):
+            return f"{Path(file).name} uses `{name}` as a value, so its loops cannot skip ahead. {DECLARE}"
     return ""
 
 
@@ -140,11 +167,8 @@ class LoopJumps:
     def __init__(self, numbers: Mapping[str, int], may_jump: Callable[[str, int | None], bool]) -> None:
         self.pending = dict(numbers)
         self._may_jump = may_jump
-        modules = {key.partition(":")[0] for key in numbers} & sys.modules.keys()
-        namespaces = [vars(sys.modules[name]) for name in modules]
-        namespaces += [frame.f_globals for frame in list_frames() if frame.f_globals.get("__name__") in modules]
         self._replaced: list[tuple[dict[str, Any], str]] = []
-        for namespace in namespaces:
+        for namespace in [] if find_jump_obstacle(numbers) else _list_namespaces(numbers):
             for name, function in (("range", self._make_range), ("enumerate", self._enumerate)):
                 if name not in namespace:
                     namespace[name] = function
@@ -168,8 +192,37 @@ class LoopJumps:
         for statement in _list_statements(frame.f_code):
             key = f"{name_frame(frame)}:{statement.name}"
             if frame.f_lasti in statement.header and key in self.pending and self._may_jump(key, first):
-                return self.pending.pop(key)
+                number = self.pending.pop(key)
+                if not self.pending:
+                    self.finish()
+                return number
         return None
+
+
+def _list_namespaces(keys: Iterable[str]) -> list[dict[str, Any]]:
+    modules = {key.partition(":")[0] for key in keys} & sys.modules.keys()
+    namespaces = [vars(sys.modules[name]) for name in modules]
+    return namespaces + [frame.f_globals for frame in list_frames() if frame.f_globals.get("__name__") in modules]
+
+
+def _list_functions(file: str, line: int) -> frozenset[str]:
+    """Return the functions that give the items of the `for` statement in a line; "" stands for an unknown one."""
+    for statement in list_for_statements(file):
+        if statement.lineno <= line <= (statement.iter.end_lineno or 0) and list_target_names(statement):
+            return frozenset(_name_sources(statement.iter))
+    return frozenset()
+
+
+def _name_sources(node: ast.expr) -> set[str]:
+    match node:
+        case ast.IfExp(body=first, orelse=second):
+            names = _name_sources(first) | _name_sources(second)
+            return {""} if "" in names else names
+        case ast.Call(func=ast.Name(id=name) | ast.Attribute(attr=name), args=[first, *_]) if name in PROGRESS_BARS:
+            return _name_sources(first)
+        case ast.Call(func=ast.Name(id="range" | "enumerate" as name) | ast.Attribute(attr="epochs" as name)):
+            return {name}
+    return {""}
 
 
 def _is_standard(frame: FrameType) -> bool:
@@ -203,6 +256,7 @@ def _list_statements(code: CodeType) -> list[_Statement]:
                 body=range(head.offset, head.argval),
                 names=frozenset(other.argval for other in header if other.opcode in dis.hasname),
                 is_reassigned=variable in others,
+                functions=_list_functions(code.co_filename, line),
             )
         )
     return statements

@@ -7,7 +7,6 @@ earlier folder would miss the paths that libraries hold, so the new folder gets 
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import sys
 from collections.abc import Iterable, Iterator, Mapping
@@ -18,7 +17,8 @@ from typing import Any
 
 import psutil
 
-VARYING = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{6,}|\d+")  # a UUID, a hash or a number
+from ripieno.orchestrator.scripts.audit.value_digests import VARYING
+
 MAX_PATH = 1024
 MAX_SETTINGS = 256
 CLOCK_SLACK_S = 60.0

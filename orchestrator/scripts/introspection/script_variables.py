@@ -2,6 +2,7 @@
 
 They are those of the functions that run the loop and of their modules, and the attributes of the script's own classes.
 Only plain data that has changed since the first step is saved, so settings keep the values of the current start.
+This inference is frozen, and the audit finds what it misses: a script declares any other state.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from contextlib import contextmanager
 from functools import cache, partial
 from itertools import islice
 from pathlib import Path
-from types import FrameType, FunctionType, SimpleNamespace
+from types import FrameType, SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -26,6 +27,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import Dataset, Sampler
 
 from ripieno.orchestrator.scripts.checkpoint_interfaces import TrainingState
+from ripieno.orchestrator.scripts.clock_readings import Clocks, move_readings
 from ripieno.orchestrator.scripts.introspection.loop_position import list_frames, name_frame
 from ripieno.orchestrator.scripts.introspection.numbered_outputs import carry_outputs, list_outputs
 from ripieno.orchestrator.scripts.introspection.plain_values import (
@@ -38,7 +40,6 @@ from ripieno.orchestrator.scripts.introspection.plain_values import (
     PlainValues,
     is_learned,
 )
-from ripieno.orchestrator.scripts.introspection.unregistered_copies import CopyFinder
 from ripieno.orchestrator.scripts.loading.data_order import compute_digest, read_generator, write_generator
 from ripieno.orchestrator.scripts.loading.loader_inspection import GENERATORS
 from ripieno.orchestrator.scripts.script_lines import LIBRARIES, is_installed, read_locals
@@ -59,6 +60,7 @@ class _Variable(NamedTuple):
     value: Any
     assign: Callable[[Any], object]
     depth: int
+    key: str = ""
 
     @property
     def name(self) -> str:
@@ -70,19 +72,19 @@ class ScriptVariables:
 
     Args:
         ignored: The paths of variables that the next iteration sets anyway.
+
+    Attributes:
+        held: The names and values of those that `read_changes` has returned last. The caller clears it.
     """
 
     def __init__(self, state: TrainingState, ignored: Collection[str] = ()) -> None:
         self._state = state
         self._ignored = ignored
-        self._copies = CopyFinder()
-        self._changing_copies: list[str] = []
+        self.held: list[tuple[str, Any]] = []
+        self._restored: set[str] = set()
         self._failure = ""
         with self._note_failure():
-            self._find_copies()
-            variables = list(self._walk())
-            self._first = {item.path: (id(item.value), self._summarize(item.value)) for item in variables}
-            self._behaviors = {item.path: self._name_behavior(item.value) for item in variables}
+            self._first = {item.path: (id(item.value), self._summarize(item.value)) for item in self._walk()}
 
     def read_changes(self) -> tuple[dict[str, Any], str]:
         """Return the values for `restore`, and why they are not enough to continue the loop, or ""."""
@@ -100,15 +102,14 @@ class ScriptVariables:
             self._failure = f"the script's variables cannot be read ({type(error).__name__}: {error})"
 
     def _compare(self) -> tuple[dict[str, Any], str]:
-        self._find_copies()
+        self.held = []
         changes: dict[str, Any] = {}
         total_bytes = 0
         for variable in self._walk():
             value = variable.value
             identity, before = self._first.get(variable.path, (0, "unset"))
-            if problem := self._find_problem(variable, before):
-                return {}, problem
-            if self._summarize(value) == before and (id(value) == identity or not isinstance(value, Tensor)):
+            is_same = self._summarize(value) == before and (id(value) == identity or not isinstance(value, Tensor))
+            if is_same and variable.path not in self._restored:  # or this start's first lines have set it
                 continue
             if isinstance(value, nn.Parameter) and id(value) != identity:
                 continue
@@ -116,8 +117,6 @@ class ScriptVariables:
             try:
                 saved = self._plain.encode(_read(value), sizes)
             except NotPlain:
-                if isinstance(value, STATEFUL):
-                    return {}, self._ask_to_register(variable.name, "has a state that is not plain data")
                 continue
             if isinstance(value, (*STATEFUL, *GENERATORS)) and before in ("unset", "None"):
                 continue  # a restart has no such object yet
@@ -127,58 +126,25 @@ class ScriptVariables:
             if total_bytes > MAX_BYTES:
                 return {}, self._ask_to_register(variable.name, f"takes its variables above {MAX_BYTES >> 20} MiB")
             changes[variable.path] = saved, id(value) == identity
-        saved_names = {path.partition(" ")[2] for path in changes}
-        for name in self._changing_copies:
-            if name not in saved_names:
-                return {}, self._ask_to_register(name, "is a copy of the model that changes")
+            self.held.append((variable.key, value))
         return changes | {OUTPUTS: list_outputs(item[:2] for item in self._walk())}, ""
 
-    def restore(self, changes: Mapping[str, Any]) -> None:
+    def restore(self, changes: Mapping[str, Any], then: Clocks) -> None:
+        """Undo `read_changes`, which was called at the moment `then`."""
+        self._restored = set(changes)
         for variable in self._walk(changes):
             if variable.path in changes:
                 encoded, is_same_object = changes[variable.path]
-                saved = self._plain.decode(encoded)
+                saved = move_readings(self._plain.decode(encoded), variable.value, then)
                 self._reuse_records(variable.value, saved)
                 _write(variable, saved, is_same_object)
         carry_outputs(changes.get(OUTPUTS, {}), (item[:2] for item in self._walk()))
-
-    def _find_copies(self) -> None:
-        """Find those that a library's object holds, such as a moving average."""
-        model, *others = self._state.list_objects()
-        self._changing_copies += self._copies.find(model, others)
-
-    def _find_problem(self, variable: _Variable, before: Any) -> str:
-        value = variable.value
-        if isinstance(value, Optimizer) and value.state and not self._is_wrapper(value):
-            return self._ask_to_register(variable.name, "is an optimizer")
-        if isinstance(value, nn.Module) and self._summarize(value) not in (before, []):
-            return self._ask_to_register(variable.name, "is a model that changes")
-        if type(value).__name__.endswith("DataLoaderIter") and before != "unset":
-            return f"the position of the iterator `{variable.name}` cannot be saved"
-        behavior = self._name_behavior(value)
-        earlier = self._behaviors.get(variable.path)
-        is_new_scheduler = isinstance(value, LRScheduler) and behavior not in self._behaviors.values()
-        if is_new_scheduler or (earlier and behavior and behavior != earlier):
-            return f"the loop has set `{variable.name}` to {behavior}, which a restart would not repeat"
-        return ""
-
-    def _name_behavior(self, value: Any) -> str:
-        """Return the name of a function, or the class of a scheduler or a loss. It is "" for other values."""
-        if isinstance(value, FunctionType):
-            return value.__name__
-        is_separate = isinstance(value, LRScheduler | nn.Module) and id(value) not in self._layers
-        return type(value).__name__ if is_separate else ""
-
-    def _is_wrapper(self, optimizer: Any) -> bool:
-        return any(optimizer.state is getattr(other, "state", None) for other in self._state.list_objects())
 
     def _ask_to_register(self, name: str, problem: str) -> str:
         return f"`{name}` {problem}, and is not in the checkpoint. {self._state.registration}"
 
     def _summarize(self, value: Any, depth: int = 0) -> Any:
         """Return a small value that changes with this one."""
-        if isinstance(value, nn.Module):
-            return [_sample(tensor) for tensor in value.parameters() if id(tensor) not in self._covered]
         if isinstance(value, (*GENERATORS, *STATEFUL)):
             return compute_digest(_read(value))
         if isinstance(value, Tensor | np.ndarray):
@@ -204,8 +170,6 @@ class ScriptVariables:
         modules = self._state.list_modules()
         tensors = [tensor for module in modules for tensor in (*module.parameters(), *module.buffers())]
         self._covered = {id(item) for item in (*self._state.list_objects(), *tensors)} - set(map(id, modules))
-        layers = [layer for module in modules for layer in module.modules()]
-        self._layers = set(map(id, layers))
         frames = list_frames()
         packages = {str(frame.f_globals.get("__name__")).partition(".")[0] for frame in frames}
         self._plain = PlainValues(tensors, partial(_is_own, packages=packages))
@@ -218,15 +182,13 @@ class ScriptVariables:
             unset = dict.fromkeys(name for name in names if name.isidentifier())
             for name, value in (unset | dict(values)).items():
                 if not str(name).startswith("__") and (value is None or id(value) not in self._covered):
-                    pending.append(_Variable(f"{prefix}{name}", value, partial(assign, name), depth))
+                    pending.append(_Variable(f"{prefix}{name}", value, partial(assign, name), depth, str(name)))
 
         for number, owner in enumerate(owners):
             name = type(owner).__name__
             earlier = sum(type(other) is type(owner) for other in owners[:number])
             add(f"{earlier} {name}.", _list_attributes(owner), vars(owner).__setitem__, 1)
         pending.extend(_Variable(f"{number} model", module, bool, 0) for number, module in enumerate(modules))
-        modes = bytes(layer.training for layer in layers)
-        pending.append(_Variable("training modes", modes, partial(_set_modes, layers), 0))
         for frame in frames:
             if id(frame.f_globals) not in seen:
                 seen.add(id(frame.f_globals))
@@ -238,7 +200,7 @@ class ScriptVariables:
             if variable.path in self._ignored:
                 continue
             yield variable
-            path, value, _, depth = variable
+            path, value, _, depth, _ = variable
             if id(value) in seen or depth >= MAX_DEPTH:
                 continue
             seen.add(id(value))
@@ -332,12 +294,6 @@ def _write(variable: _Variable, saved: Any, is_same_object: bool) -> None:
         value.detach().copy_(saved)
     else:
         variable.assign(saved)
-
-
-def _set_modes(layers: list[nn.Module], modes: bytes) -> None:
-    """Many loops never call `train` after their first evaluation."""
-    for layer, mode in zip(layers, modes, strict=False):
-        layer.training = bool(mode)
 
 
 def _assign_local(frame: FrameType, name: str, value: Any) -> None:

@@ -35,6 +35,7 @@ class AutosaveSettings(msgspec.Struct, frozen=True):
         interval_s: The time between saves, if it is fixed.
         channel: The node's folder for the files of this module.
         is_mirrored: `folder` is a copy of a bucket's.
+        began_at: The Unix time just before the ranks were started.
     """
 
     folder: str
@@ -42,6 +43,7 @@ class AutosaveSettings(msgspec.Struct, frozen=True):
     interval_s: float | None = None
     channel: str = ""
     is_mirrored: bool = False
+    began_at: float = 0.0
 
 
 class RankStatus(msgspec.Struct):
@@ -59,6 +61,25 @@ class RankStatus(msgspec.Struct):
     saved_at: float = 0.0
     is_training: bool = True
     needs_restart: bool = False
+
+
+def read_settings() -> AutosaveSettings | None:
+    """Return None outside a command with automatic checkpoints."""
+    return msgspec.json.decode(os.environ[AUTOSAVE], type=AutosaveSettings) if AUTOSAVE in os.environ else None
+
+
+def has_any_rank_trained(settings: AutosaveSettings) -> bool:
+    return any(Path(settings.channel).glob(f"*-{os.environ.get('TORCHELASTIC_RESTART_COUNT', '')}.step"))
+
+
+def note_promise(settings: AutosaveSettings) -> None:
+    """Note that the script has been told that it resumes, perhaps in the process that starts its ranks."""
+    with suppress(OSError):
+        Path(settings.channel, "promised").touch()
+
+
+def is_promised(settings: AutosaveSettings) -> bool:
+    return Path(settings.channel, "promised").exists()
 
 
 class RankChannel:
@@ -123,12 +144,19 @@ class NodeChannel:
     def needs_restart(self) -> bool:
         return any(status.needs_restart for status in self._read_statuses())
 
+    @property
+    def has_unreached_checkpoint(self) -> bool:
+        """True if an earlier start has saved, and no rank of this one has come to its loop."""
+        has_saved = bool(self.settings.folder) and any(Path(self.settings.folder).glob("*/manifest.json"))
+        return has_saved and not self._read_statuses()
+
     def request_stop(self) -> None:
         with suppress(OSError):
             (self._folder / "stop").touch()
 
     def make_variables(self) -> dict[str, str]:
-        return {AUTOSAVE: msgspec.json.encode(self.settings).decode()}
+        """Call it just before the ranks start."""
+        return {AUTOSAVE: msgspec.json.encode(msgspec.structs.replace(self.settings, began_at=time.time())).decode()}
 
     def use_folder(self, folder: str, *, is_mirrored: bool) -> None:
         """Set the ranks' path of the checkpoints, before they start."""

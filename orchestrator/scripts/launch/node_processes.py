@@ -38,6 +38,10 @@ from ripieno.orchestrator.scripts.launch.replacements import has_trained
 from ripieno.orchestrator.scripts.launch.script_hooks import add_script_hooks
 from ripieno.orchestrator.train.strategy.script_messages import GIVEN_UP, JOINS, name_rank
 
+FAILED_BEFORE_RESUMING = (
+    "autosave: the script failed before it reached its checkpoint, which is kept. If it refuses an existing output "
+    "folder, put that check under `if not ripieno.distributed.is_resumed():`"
+)
 POLL_S = 0.05
 MAX_REPLACEMENTS, HEALTHY_S = 10, 600.0
 """A rank that is replaced this often within this time has failed."""
@@ -190,6 +194,8 @@ class NodeProcesses:
         stop = self.find_stop(is_running)
         if stop is None or stop.cause is not Cause.PREEMPTED:
             for rank, found in exits.items():
+                if found.code > 0 and self.autosave is not None and self.autosave.has_unreached_checkpoint:
+                    self.on_line(rank, "stderr", FAILED_BEFORE_RESUMING)
                 if found.code:
                     return self._describe_exit(rank, found)
         if stop is not None:

@@ -78,6 +78,25 @@ def write_samplers(loaders: Sequence[Any], states: Mapping[str, Any]) -> None:
             indices[:] = states[path].tolist()
 
 
+def list_order_state(loaders: Sequence[Any], *, is_replayed: bool) -> list[tuple[str, Any]]:
+    """Return the names and values of the attributes that a resumed epoch sets or computes again.
+
+    Args:
+        is_replayed: The epoch's earlier samples are read again, and not only their indices.
+    """
+    return [
+        (name, attributes[name])
+        for path, attributes, name in _list_attributes(loaders)
+        if name not in (*LINKS, "data_source")
+        and (
+            is_replayed
+            or path.endswith((f"sampler.{name}", ".generator"))
+            or (type(attributes[name]) is int and COUNTER.search(name))
+        )
+        and not (path.endswith("dataset.generator") and not is_replayed)
+    ]
+
+
 def count_batches(loader: Any) -> int:
     """Return a loader's length, or 0 if it has none."""
     with suppress(TypeError, NotImplementedError):

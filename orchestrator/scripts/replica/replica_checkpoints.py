@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+from collections.abc import MutableMapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from ripieno._shared.ballots import Wish
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.checkpoint_interfaces import Peers, TrainingState
 from ripieno.orchestrator.scripts.checkpointing.autosave import Autosave, find_autosave, open_autosave
+from ripieno.orchestrator.scripts.checkpointing.in_place_state import InPlace
 from ripieno.orchestrator.scripts.replica.backward_hooks import BackwardHooks
 from ripieno.orchestrator.scripts.replica.loop_replica import LoopReplica
 from ripieno.orchestrator.scripts.replica.module_state import ModuleState
@@ -40,6 +42,7 @@ class WorkersState(TrainingState):
 
     def __init__(self, replica: LoopReplica | None, device: torch.device) -> None:
         self._replica = replica
+        self._device = device
         self._shared = RegisteredState(device) if replica is None else replica.registered.shared
         self._local = RegisteredState(device) if replica is None else replica.registered.local
         self._modules: list[nn.Module] = []
@@ -69,10 +72,15 @@ class WorkersState(TrainingState):
         local = {}
         if self._replica is not None and self._local.objects:
             local = self._replica.registered.local_states | {self._replica.state.rank: self._local.encode()}
-        return {"local": local, "counters": [(hooks.step, hooks.metrics) for hooks in self._hooks]}
+        counters = [(hooks.step, hooks.metrics) for hooks in self._hooks]
+        return {"local": local, "counters": counters, "plain": b"" if is_lead else self._select_plain().encode()}
 
     def load(self, folder: Path, own: Any) -> None:
         self._shared.read(folder)
+        if own.get("plain"):
+            plain = self._select_plain()
+            plain.decode(own["plain"])
+            plain.load_again()
         for hooks, (step, metrics) in zip(self._hooks, own["counters"], strict=True):
             hooks.step = step
             hooks.metrics = metrics
@@ -81,6 +89,12 @@ class WorkersState(TrainingState):
             if message := own["local"].get(self._replica.state.rank):
                 self._local.decode(message)
                 self._local.load_again()
+
+    def _select_plain(self) -> RegisteredState:
+        """Return the dicts and simple objects, in which each rank may keep figures of its own."""
+        plain = RegisteredState(self._device)
+        plain.objects = [item for item in self._shared.objects if isinstance(item, MutableMapping | InPlace)]
+        return plain
 
 
 class ReplicaPeers(Peers):

@@ -17,12 +17,13 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset, random_split
 
-from ripieno.distributed import BackupWorkers, balance, init_process_group, register_state
+from ripieno.distributed import BackupWorkers, balance, ignore_state, init_process_group, register_state
 from tests.support.autosave_node import request_stop
 
 EPOCHS = 3
 STEPS = 4  # in an epoch
 SAMPLES = 32
+SIMULATED_GPU = "tests.support.standin"
 best = float("inf")
 Score = namedtuple("Score", "loss file")
 
@@ -73,6 +74,7 @@ class Training:
         self.device = "cpu"
         if data == "on the GPU":
             self.device = torch.accelerator.current_accelerator()
+            ignore_state(*(module for name, module in sys.modules.items() if name.startswith(SIMULATED_GPU)))
         self.model = self.net.to(self.device)
         if wrapper == "fsdp":
             from torch.distributed.fsdp import fully_shard

@@ -12,6 +12,7 @@ import transformers
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from transformers.trainer_utils import get_last_checkpoint
 
+from ripieno.distributed import ignore_state
 from ripieno.huggingface import BalancedTrainer
 from tests.support.autosave_node import request_stop
 from tests.support.own_loops import fine_tuning
@@ -21,6 +22,7 @@ def run_rank(argument):
     name, options, start = json.loads(argument)
     dist.init_process_group("gloo")
     updates = count()
+    ignore_state(updates)
 
     def note_update(optimizer, *_):
         if optimizer.param_groups[0]["lr"]:  # PyTorch's checkpoints create an optimizer's state by a step of 0

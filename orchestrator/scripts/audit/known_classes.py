@@ -1,0 +1,68 @@
+"""The code whose state the audit leaves out. Everything else counts."""
+
+from __future__ import annotations
+
+import linecache
+import re
+import sys
+from functools import cache
+
+from torch import nn
+
+from ripieno.orchestrator.scripts.script_lines import LIBRARIES, is_installed
+
+RUNNERS = """
+    ripieno ray deepspeed accelerate transformers tokenizers peft trl lightning lightning_fabric pytorch_lightning
+    torch.distributed torch.nn.parallel torch._dynamo torch._inductor torch.autograd torch.cuda
+    torch._C._distributed_c10d hydra click typer fire absl submitit IPython
+"""
+"""They run the script, and save their own state if it has any."""
+
+REPORTERS = """
+    logging loguru tqdm rich mlflow wandb tensorboard tensorboardX torch.utils.tensorboard comet_ml neptune clearml
+    swanlab aim matplotlib torch.profiler psutil
+"""
+"""What they hold does not return to the script."""
+
+PLUMBING = """
+    abc _abc asyncio concurrent contextlib importlib _frozen_importlib _frozen_importlib_external os re selectors signal
+    socket ssl subprocess tempfile threading typing warnings weakref _weakrefset multiprocessing.connection
+    multiprocessing.context multiprocessing.pool multiprocessing.process multiprocessing.queues
+    multiprocessing.synchronize datasets pyarrow
+"""
+"""Handles, and tables that cannot be changed."""
+
+PASSED_OVER = frozenset((RUNNERS + REPORTERS + PLUMBING).split())
+ASSIGNMENT = re.compile(r"\bself\.(\w+)(?::[^=\n]+)? = ")
+MODULE_ATTRIBUTES = frozenset({*vars(nn.Module()), "_compiled_call_impl"})
+
+
+@cache
+def is_passed_over(module: str) -> bool:
+    parts = module.split(".")
+    return module.startswith("ripieno_") or any(".".join(parts[:end]) in PASSED_OVER for end in (1, 2, 3))
+
+
+@cache
+def is_users(module: str) -> bool:
+    """Return whether a module is the user's code, and not an installed library."""
+    if module.partition(".")[0] in LIBRARIES or is_passed_over(module):
+        return False
+    file = getattr(sys.modules.get(module), "__dict__", {}).get("__file__")
+    return module == "__main__" or (isinstance(file, str) and not is_installed(file))
+
+
+@cache
+def list_inherited_attributes(kind: type) -> frozenset[str]:
+    """Return the attributes that belong to base classes which are passed over."""
+    names = set(MODULE_ATTRIBUTES if issubclass(kind, nn.Module) else ())
+    for base in kind.__mro__:
+        if is_passed_over(str(base.__module__)):
+            names |= _list_assigned(str(base.__module__))
+    return frozenset(names)
+
+
+@cache
+def _list_assigned(module: str) -> set[str]:
+    file = getattr(sys.modules.get(module), "__file__", None) or ""
+    return set(ASSIGNMENT.findall("".join(linecache.getlines(file))))

@@ -1,0 +1,75 @@
+"""The account of what a checkpoint holds, for the audit."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+from weakref import ref
+
+from ripieno.orchestrator.scripts.audit.state_snapshot import Holdings
+from ripieno.orchestrator.scripts.checkpoint_interfaces import TrainingState
+from ripieno.orchestrator.scripts.checkpointing.in_place_state import InPlace
+from ripieno.orchestrator.scripts.checkpointing.loop_state import DeclaredValues
+from ripieno.orchestrator.scripts.checkpointing.stream_trace import StreamTrace
+from ripieno.orchestrator.scripts.loading.data_order import list_order_state
+from ripieno.orchestrator.scripts.loading.loader_inspection import GENERATORS
+
+
+class HeldState:
+    """The registered objects, the declared values, the inferred variables and the order of the batches.
+
+    Attributes:
+        is_declared: The loop is over `LoopState.epochs`.
+        stream: That of the current pass, if a resumed script would read its earlier batches again.
+    """
+
+    def __init__(self, state: TrainingState) -> None:
+        self.is_declared = False
+        self.stream: StreamTrace | None = None
+        self._state = state
+        self._loaders: list[Any] = []  # weak references, or a loader's workers would outlast its epoch
+        self._has_new_loader = False
+        self._variables: Sequence[tuple[str, Any]] = ()
+
+    def begin_pass(self, loaders: Sequence[Any]) -> None:
+        self._has_new_loader |= bool(self._loaders) and self._loaders[0]() is not loaders[0]
+        self._loaders = [ref(item) if type(item).__weakrefoffset__ else _refer(item) for item in loaders]
+        self.stream = None
+
+    @contextmanager
+    def include_variables(self, variables: list[tuple[str, Any]]) -> Iterator[None]:
+        """Count these as held, and then let go of them."""
+        self._variables = variables
+        try:
+            yield
+        finally:
+            variables.clear()
+
+    def list_holdings(self) -> Holdings:
+        objects = self._state.list_objects()
+        adapters = [item for item in (*objects, self._state.values) if isinstance(item, InPlace | DeclaredValues)]
+        loaders = [loader for reference in self._loaders if (loader := reference()) is not None]
+        is_replayed = self.stream is not None
+        order = list_order_state(loaders, is_replayed=is_replayed)
+        if is_replayed or self._has_new_loader:  # only the resumption can tell whether it is built as before
+            order += [("", loader) for loader in loaders[:1]]
+        return Holdings(
+            objects=[item for item in objects if item is not None and not isinstance(item, InPlace | DeclaredValues)],
+            owners=self._state.list_owners(),
+            values=[*order, *(pair for item in adapters for pair in item.list_held())],
+            variables=self._variables,
+            unread=[] if is_replayed else [value for _, value in order if isinstance(value, GENERATORS)],  # draw ahead
+        )
+
+    def advise(self, name: str) -> str:
+        """Return the way to save a variable."""
+        if not self.is_declared:
+            return self._state.registration
+        short = name.rpartition(".")[2]
+        short = short if short.isidentifier() else "value"
+        return f"Pass an object to register_state, and a plain value as `{short}=...`, to use as `run.{short}`"
+
+
+def _refer(item: Any) -> Any:
+    return lambda: item

@@ -1,0 +1,95 @@
+"""Facts from the source text of the user's script."""
+
+from __future__ import annotations
+
+import ast
+import linecache
+import sys
+import warnings
+from collections.abc import Iterable, Iterator
+from functools import cache
+from typing import Any
+
+from ripieno.orchestrator.scripts.script_lines import list_scopes
+
+NAME_TESTS = {"locals", "globals", "vars", "dir"}
+NAME_ERRORS = {"NameError", "UnboundLocalError"}
+
+
+@cache
+def list_nodes(file: str) -> list[ast.AST]:
+    """Return the nodes of a file's syntax tree, or none if its text is unavailable."""
+    text = "".join(linecache.getlines(file))
+    if file == "<string>" and "-c" in sys.orig_argv[:-1]:
+        text = sys.orig_argv[sys.orig_argv.index("-c") + 1]
+    try:
+        with warnings.catch_warnings(action="ignore"):  # Python has given them already
+            return list(ast.walk(ast.parse(text)))
+    except (SyntaxError, ValueError):
+        return []
+
+
+@cache
+def list_for_statements(file: str) -> list[ast.For]:
+    return sorted((node for node in list_nodes(file) if isinstance(node, ast.For)), key=lambda node: node.lineno)
+
+
+def list_enclosing_items() -> list[Any]:
+    """Return the current item of each `for` statement around the caller, if it is a number or a text."""
+    items = []
+    for scope in list_scopes():
+        for statement in list_for_statements(scope.file):
+            is_within = scope.first_line <= statement.lineno < scope.line <= (statement.end_lineno or 0)
+            if is_within and (names := list_target_names(statement)):
+                items.append(scope.variables.get(names[0]))
+    return [item for item in items if type(item) in (int, float, str, bool)]
+
+
+def list_target_names(statement: ast.For) -> list[str]:
+    """Return the variables that a `for` statement sets. There are none if it sets an attribute or an item."""
+    nodes = list(ast.walk(statement.target))
+    if any(isinstance(node, ast.Attribute | ast.Subscript) for node in nodes):
+        return []
+    return [node.id for node in nodes if isinstance(node, ast.Name)]
+
+
+@cache
+def list_texts(file: str) -> set[str]:
+    constants = (node.value for node in list_nodes(file) if isinstance(node, ast.Constant))
+    return {value for value in constants if isinstance(value, str)}
+
+
+@cache
+def find_uncalled_use(file: str, names: tuple[str, ...]) -> str:
+    """Return one of these names that the file uses other than by calling it, or ""."""
+    nodes = list_nodes(file)
+    called = {node.func for node in nodes if isinstance(node, ast.Call)}
+    return next((node.id for node in _select_names(nodes) if node.id in names and node not in called), "")
+
+
+@cache
+def list_tested_names(file: str) -> set[str]:
+    """Return the variables for which the file asks whether they are set, instead of failing where they are not."""
+    names = set()
+    for node in list_nodes(file):
+        match node:
+            case (
+                ast.Compare(left=ast.Constant(value=str(name)), comparators=[ast.Call(func=ast.Name(id=function))])
+                | ast.Call(
+                    func=ast.Attribute(value=ast.Call(func=ast.Name(id=function))),
+                    args=[ast.Constant(value=str(name)), *_],
+                )
+            ) if function in NAME_TESTS:
+                names.add(name)
+            case ast.Try(body=body, handlers=handlers) if any(map(_catches_name_error, handlers)):
+                used = _select_names(part for statement in body for part in ast.walk(statement))
+                names |= {name.id for name in used if isinstance(name.ctx, ast.Load)}
+    return names
+
+
+def _catches_name_error(handler: ast.ExceptHandler) -> bool:
+    return handler.type is not None and any(name.id in NAME_ERRORS for name in _select_names(ast.walk(handler.type)))
+
+
+def _select_names(nodes: Iterable[ast.AST]) -> Iterator[ast.Name]:
+    return (node for node in nodes if isinstance(node, ast.Name))
