@@ -136,6 +136,41 @@ def test_a_fine_tuning_that_is_preempted_five_times_repeats_no_step(tmp_path, hu
     assert read_curve(tmp_path) == [(step, pytest.approx(loss, rel=1e-4)) for step, loss in losses.items()]
 
 
+GUARDED = """
+import os, torch
+from ripieno.distributed import balance, init_process_group, register_state
+from train import note_step
+
+if not (os.path.exists("repaired") and os.path.exists("waits-6")):
+    os.mkdir("out")
+init_process_group()
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+run = register_state(model, optimizer, steps=0)
+for epoch in run.epochs(3):
+    for step in balance(torch.utils.data.DataLoader(torch.ones(4, 1)), model):
+        run.steps += 1
+        note_step(run.steps, [6])
+        for batch in step:
+            model(batch).sum().backward()
+    if epoch == 0:
+        first_score = 1.0
+print(first_score)
+"""
+
+
+@SOAK
+def test_a_guard_keeps_the_checkpoint_and_a_variable_of_an_earlier_epoch_causes_a_restart(tmp_path):
+    (tmp_path / "guarded.py").write_text(GUARDED)
+    interrupt(tmp_path, 6, *UNTRACKED, "--", "python", "guarded.py")
+    with start_command("resume", "job", output=tmp_path / "refused", folder=tmp_path) as process:
+        assert process.wait(200) == 1
+        assert "is_resumed()" in process.read_output()
+    (tmp_path / "repaired").touch()
+    assert "`first_score`" in ripieno(tmp_path, "resume", "job")
+    assert read_steps(tmp_path) == ALL_STEPS + ALL_STEPS
+
+
 PROJECT = """
 import atexit, os, signal, time
 from pathlib import Path

@@ -1,0 +1,286 @@
+"""A resumed script gives the uninterrupted result, or starts again and names the cause."""
+
+import re
+from typing import NamedTuple
+
+import pytest
+
+from tests.support.own_loops.written import STEPS, run_script, write_script
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+ERROR = "(model(features) - targets).square().mean()"
+
+
+class Case(NamedTuple):
+    """A script, and the changes that declare its state.
+
+    Attributes:
+        cause: What the undeclared script's restart must name, or "" if it resumes.
+    """
+
+    parts: dict
+    declared: dict
+    cause: str = ""
+    stops: tuple = (12,)
+    ranks: int = 1
+
+
+KEEP_BEST = """
+    if [0.9, 0.5, 0.6, 0.7][epoch] < {0}:
+        {0} = [0.9, 0.5, 0.6, 0.7][epoch]
+        torch.save(net.state_dict(), "best.pt")
+"""
+SET_RATE = "optimizer.param_groups[0]['lr'] = "
+CASES = {
+    "an overwritten best model": Case(
+        {
+            "setup": "torch.save(net.state_dict(), 'best.pt'); best = 1.0",
+            "last": KEEP_BEST.format("best"),
+            "after": "net.load_state_dict(torch.load('best.pt'))",
+        },
+        {
+            "setup": "",
+            "registered": ", best=1.0",
+            "before": "if not run.is_resumed: torch.save(net.state_dict(), 'best.pt')",
+            "last": KEEP_BEST.format("run.best"),
+        },
+        "best.pt",
+        (12, 17),
+    ),
+    "an emptied folder": Case(
+        {
+            "top": "shutil.rmtree('out', ignore_errors=True); os.mkdir('out')",
+            "last": "torch.save(net.state_dict(), f'out/{epoch}.pt')",
+            "result": "len(os.listdir('out'))",
+        },
+        {"top": "if not is_resumed(): os.mkdir('out')"},
+        "out/0.pt",
+    ),
+    "a log with a header": Case(
+        {
+            "setup": "log = open('log.csv', 'w'); print('epoch', file=log)",
+            "each": "print(epoch, file=log)",
+            "after": "log.close()",
+            "result": "*map(Path('log.csv').read_text().count, ['epoch', '0', '2'])",
+        },
+        {"setup": "log = open('log.csv', 'a')\nif not is_resumed(): print('epoch', file=log)"},
+        "log.csv",
+    ),
+    "a loss that an earlier epoch has replaced": Case(
+        {
+            "setup": "criterion = nn.HuberLoss(delta=1.0)",
+            "first": "if epoch == 1: criterion = nn.HuberLoss(delta=0.1)",
+            "loss": "criterion(model(features), targets)",
+        },
+        {"first": "criterion = nn.HuberLoss(delta=0.1 if epoch >= 1 else 1.0)"},
+        "`criterion`",
+    ),
+    "a number that the first epoch sets": Case(
+        {"before": "scale = 1.0", "first": "if epoch == 0: scale = 0.1", "loss": f"scale * {ERROR}"},
+        {"registered": ", scale=1.0", "first": "if epoch == 0: run.scale = 0.1", "loss": f"run.scale * {ERROR}"},
+        "`scale`",
+    ),
+    "a number that the stopped epoch sets": Case(
+        {"setup": "scale = 1.0", "first": "if epoch == 1: scale = 0.1", "loss": f"scale * {ERROR}"},
+        {"registered": ", scale=1.0", "first": "if epoch == 1: run.scale = 0.1", "loss": f"run.scale * {ERROR}"},
+        stops=(7, 12),
+    ),
+    "an edited setting": Case(
+        {
+            "setup": "config = {'done': 0, 'rate': 0.01 if os.path.exists('unedited') else 0.001}",
+            "first": f"if epoch == 3: {SET_RATE}config['rate']",
+            "last": "config['done'] += 1",
+            "result": "config['done']",
+        },
+        {"registered": ", config"},
+        "config['rate']",
+    ),
+    "an epoch in an attribute": Case(
+        {"setup": "me = types.SimpleNamespace()", "epoch": "me.epoch", "first": f"{SET_RATE}0.02 / 3**me.epoch"},
+        {},
+        "train.py:",
+    ),
+    "summed gradients": Case(
+        {
+            "steps": "number, step in enumerate(balance(loader, model), 1)",
+            "update": "if number == 5: optimizer.step(); optimizer.zero_grad()",
+        },
+        {
+            "steps": "step in balance(loader, model)",
+            "update": "if step.index == 4: optimizer.step(); optimizer.zero_grad()",
+        },
+        stops=(7, 9, 13),
+        ranks=2,
+    ),
+    "a rank's own parameter": Case(
+        {
+            "setup": "own = nn.Linear(1, 1); optimizer.add_param_group({'params': own.parameters()})",
+            "registered": ", own",
+            "loss": "(own(model(features)) - targets - dist.get_rank()).square().mean()",
+        },
+        {},
+        ranks=2,
+    ),
+    "time in the queue": Case(
+        {
+            "setup": "spent = 0.0; read_clock = lambda: time.time() + 7200 * (not os.path.exists('unedited'))",
+            "first": "began = read_clock()",
+            "last": "spent += read_clock() - began",
+            "result": "spent < 3600",
+        },
+        {"registered": ", spent=0.0", "last": "run.spent += read_clock() - began", "result": "run.spent < 3600"},
+    ),
+    "a closure, a counter and a loss's buffer": Case(
+        {
+            "setup": """
+                def make_warm_up(count=0):
+                    def advance():
+                        nonlocal count
+                        count += 1
+                        return min(1, count / 15)
+                    return advance
+                warm_up, counter, centre = make_warm_up(), itertools.count(), nn.BatchNorm1d(1, affine=False)
+            """,
+            "each": f"{SET_RATE}0.02 * warm_up(); centre(targets); number = next(counter)",
+            "result": "number, centre.running_mean.item()",
+        },
+        {
+            "registered": ", centre, count=0, counter=itertools.count()",
+            "each": f"""
+                run.count += 1; {SET_RATE}0.02 * min(1, run.count / 15)
+                centre(targets); number = next(run.counter)
+            """,
+        },
+        "`centre`, `warm_up.count`, `counter`",
+    ),
+    "a stream's second pass": Case(
+        {
+            "setup": "repeat = lambda: (batch for _ in range(2) for batch in DataLoader(data, 4, shuffle=True))",
+            "steps": "step in balance(take(repeat(), 5), model)",
+            "top": "take = lambda batches, count: (batch for _, batch in zip(range(count), batches))",
+            "loss": "(model(features + torch.randn_like(features)) - targets).square().mean()",
+        },
+        {},
+        stops=(4, 14),
+    ),
+    "a module's counter": Case(
+        {"top": "import warming", "each": f"{SET_RATE}warming.advance()"},
+        {"registered": ", warming.state"},
+        "`warming.state`",
+    ),
+    "a range as a value": Case(
+        {"before": "assert isinstance(range(2), range) and type(enumerate([])) is enumerate"}, {}, "`range`"
+    ),
+    "meters of an epoch": Case(
+        {
+            "top": "class Meter:\n    total = 0.0",
+            "setup": "history = []",
+            "first": "meter = Meter(); history.append(epoch)",
+            "each": "meter.total += targets.sum().item()",
+            "last": "history.append(meter.total); net.eval()",
+            "result": "*history, net.training",
+        },
+        {"registered": ", history", "first": "meter = run.meter = Meter(); history.append(epoch)"},
+        stops=(2, 7, 12),
+    ),
+}
+WARMING = """
+    state = {"steps": 0}
+    def advance():
+        state["steps"] += 1
+        return min(0.02, state["steps"] / 800)
+"""
+
+
+def compare(folder, text, stops=(12,), ranks=1):
+    """Return the outcome of a stopped run, whose first start sees the file "unedited"."""
+    files = {"warming.py": WARMING}
+    plain = run_script(folder / "plain", text, (), ranks, files=files, saves=False)
+    files["unedited"] = ""
+    stopped = run_script(folder, text, stops, ranks, lambda work: (work / "unedited").unlink(missing_ok=True), files)
+    assert stopped.result == pytest.approx(plain.result, rel=1e-5), f"{stopped.output}\n{text}"
+    return stopped
+
+
+def assert_restart(outcome, cause):
+    assert outcome.steps > STEPS
+    reasons = " ".join(re.findall("because (.*)", outcome.output))
+    assert all(name in reasons for name in cause.split(", ")), outcome.output
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_an_undeclared_script_resumes_exactly_or_names_why_it_starts_again(tmp_path, name):
+    case = CASES[name]
+    outcome = compare(tmp_path, write_script(is_declared=False, **case.parts), case.stops, case.ranks)
+    if case.cause:
+        assert_restart(outcome, case.cause)
+    else:
+        assert outcome.steps == STEPS, outcome.output
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_declared_script_resumes_and_repeats_no_step(tmp_path, name):
+    case = CASES[name]
+    outcome = compare(tmp_path, write_script(is_declared=True, **case.parts | case.declared), case.stops, case.ranks)
+    assert outcome.steps == STEPS, outcome.output
+
+
+@pytest.mark.parametrize("name", ["a number that the stopped epoch sets", "meters of an epoch", "summed gradients"])
+def test_backup_workers_have_the_same_form(tmp_path, name):
+    case = CASES[name]
+    text = write_script(is_declared=True, has_backups=True, is_in_function=True, **case.parts | case.declared)
+    outcome = compare(tmp_path, text, case.stops, ranks=2)
+    assert outcome.steps == STEPS, outcome.output
+
+
+@pytest.mark.parametrize(
+    ("parts", "cause"),
+    [
+        ({"setup": "best = 0", "last": "best += 1", "result": "best"}, "`best`"),
+        ({"first": "total = 0", "each": "total += 1", "result": "total"}, "`total`"),
+        ({"steps": "i, step in enumerate(balance(loader, model))", "result": "i"}, "`enumerate`"),
+        ({"first": "if epoch == 1: net[1].p = 0.5"}, ".p`"),
+        ({"last": "if 'n' not in globals(): n = 0\nn += 1", "result": "n"}, "`n`"),
+        ({"setup": "rows = np.nditer(np.ones(99))", "each": "next(rows)"}, "`rows` cannot be read"),
+        ({"setup": "large = np.zeros(1 << 22)", "each": "large[77] += 1", "result": "large[77]"}, "`large`"),
+        (
+            {"first": "for step in balance(loader, model):\n    for _ in step: (0 * model(inputs).sum()).backward()"},
+            "passes",
+        ),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_a_declared_script_that_forgets_state_starts_again(tmp_path, parts, cause):
+    assert_restart(compare(tmp_path, write_script(is_declared=True, **parts)), cause)
+
+
+def test_a_declared_loop_needs_no_bytecode_and_no_shadowed_builtin(tmp_path):
+    parts = {
+        "before": "import ctypes, dis; dis.get_instructions = ctypes.pythonapi.PyFrame_LocalsToFast = None",
+        "first": "assert not {'range', 'enumerate'} & set(vars(__import__('__main__')))",
+    }
+    assert compare(tmp_path, write_script(is_declared=True, is_in_function=True, **parts)).steps == STEPS
+
+
+@pytest.mark.parametrize("marked", ["'seen', 'log.*'", "seen, Path('log.csv')"])
+def test_a_script_can_mark_state_as_irrelevant(tmp_path, marked):
+    parts = {
+        "setup": f"seen = set(); ignore_state({marked}); log = open('log.csv', 'w')",
+        "each": "seen.add(step.index); print(epoch, file=log)",
+    }
+    assert compare(tmp_path, write_script(is_declared=True, **parts)).steps == STEPS
+
+
+def test_a_script_that_was_told_that_it_resumes_starts_again_if_it_does_not(tmp_path):
+    parts = {
+        "top": "if not is_resumed(): Path('rows').write_text('')",
+        "setup": "optimizer.defaults['lr'] = 0.1 if os.path.exists('unedited') else 0.2",
+        "each": "with open('rows', 'a') as rows: rows.write('.')",
+        "result": "os.path.getsize('rows')",
+    }
+    assert_restart(compare(tmp_path, write_script(is_declared=True, **parts)), "settings")
+
+
+def test_an_array_without_a_seed_does_not_change_in_the_middle_of_a_run(tmp_path):
+    parts = {"setup": "projection = np.random.default_rng().normal(size=9)"}
+    assert_restart(compare(tmp_path, write_script(is_declared=True, **parts)), "`projection`")
