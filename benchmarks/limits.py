@@ -138,6 +138,8 @@ GOALS = (
     Check("goodput", "A script's periodic checkpoints: share of the time, %", select("saving, %"), "≤", 2),
     Check("goodput", "A script's periodic checkpoints: further host memory over a rank's state",
           select("more memory / state"), "≤", 1),
+    Check("goodput", "A script's audits: share of the time, %", select("auditing, %"), "≤", 1),
+    Check("goodput", "A script's audit with 10 GB of data in memory: seconds", select("an audit, s"), "≤", 2),
     Check("stragglers", "`rebatch`, DDP with accumulation: tokens/s over `batch_rebalance`'s",
           select("over batch_rebalance", script="rebatch", setting=ACCUMULATED), "≥", 0.97),
     Check("stragglers", "`rebatch` with a slow rank: tokens/s over the plain script's",

@@ -386,7 +386,13 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "goodput_saves": Table(
         "goodput --part saves", "goodput_saves",
         {"Model": "script", "Saves": "saves", "A save, s": "a save, s", "Between saves, s": "between saves, s",
-         "Time saving, %": "saving, %", "Further memory over the state": "more memory / state"},
+         "Time saving, %": "saving, %", "Time auditing, %": "auditing, %",
+         "Further memory over the state": "more memory / state"},
+    ),
+    "goodput_audit": Table(
+        "goodput --part audit", "goodput_audit",
+        {"Data set": "data set", "Before the first step, s": "before the first step, s",
+         "The longest audit of a save, s": "an audit, s"},
     ),
     "elastic_batch": Table(
         "method_accuracy --part elastic_batch", "method_accuracy_elastic_batch", {"Workers": "workers"},

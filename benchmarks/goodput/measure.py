@@ -26,7 +26,7 @@ import torch
 from benchmarks.goodput import model_and_data
 from benchmarks.goodput.gradient_accounting import Kill, schedule_kills
 from benchmarks.goodput.launch import Measured, run_ray_train, run_ripieno
-from benchmarks.goodput.periodic_saves import measure_saves
+from benchmarks.goodput.periodic_saves import measure_audits, measure_saves
 from benchmarks.goodput.ray_train_environment import REQUIREMENTS, ensure_ray_train_python
 from benchmarks.goodput.worker_kills import NoFirstGradient
 from benchmarks.harness import Report, describe_range
@@ -48,8 +48,10 @@ def measure(*, quick: bool, part: str = "") -> Report:
     """Run the systems in turn. `quick` has one run with one kill. Raises ValueError for an unknown part."""
     if part == "saves":
         return measure_saves(quick=quick)
+    if part == "audit":
+        return measure_audits(quick=quick)
     if part:
-        raise ValueError(f"{part!r} is not a part of goodput; allowed: saves")
+        raise ValueError(f"{part!r} is not a part of goodput; allowed: saves, audit")
     settings = {
         "quick": quick,
         "workers": model_and_data.WORKERS,

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from ripieno.distributed import BackupWorkers, balance, init_process_group, register_state
+from ripieno.orchestrator.scripts.checkpointing.autosave import find_autosave
 
 WIDTH = 2048
 LAYERS = 8
@@ -45,6 +46,9 @@ def train(wrapper: str, steps: int) -> None:
         saves = max((int(path.name[:8]) for path in Path().glob("runs/*/autosave/*-step-*")), default=0)
         notes.append((began_s, time.monotonic(), saves, 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss))
     Path(f"notes-{dist.get_rank()}.json").write_text(json.dumps(notes))
+    autosave = find_autosave()
+    assert autosave is not None
+    Path(f"audit-{dist.get_rank()}").write_text(str(autosave.audit.spent_s))
     dist.destroy_process_group()
 
 
