@@ -284,3 +284,40 @@ def test_a_script_that_was_told_that_it_resumes_starts_again_if_it_does_not(tmp_
 def test_an_array_without_a_seed_does_not_change_in_the_middle_of_a_run(tmp_path):
     parts = {"setup": "projection = np.random.default_rng().normal(size=9)"}
     assert_restart(compare(tmp_path, write_script(is_declared=True, **parts)), "`projection`")
+
+
+AUGMENTED = """
+    class Augmented(TensorDataset):
+        def __getitem__(self, index):
+            features, targets = super().__getitem__(index)
+            {first}
+            noise = torch.rand(()).item() + random.random() + np.random.rand() + self.generators[0].random()
+            return features + noise - 2, targets
+    data = Augmented(*data.tensors)
+    data.generators = [np.random.default_rng(0)]
+    loader = DataLoader(data, {size}, sampler=DistributedSampler(data), {options})
+    random.seed(0); np.random.seed(0)
+"""
+
+
+@pytest.mark.parametrize(
+    ("options", "accumulate", "has_backups"),
+    [
+        ("num_workers=2", 1, False),
+        ("num_workers=3, persistent_workers=True, prefetch_factor=1", 2, False),
+        ("num_workers=2, generator=torch.Generator()", 2, True),
+        ("num_workers=0", 2, False),
+    ],
+)
+def test_random_augmentation_continues_with_the_same_numbers(tmp_path, options, accumulate, has_backups):
+    setup = AUGMENTED.format(first="", size=2 // accumulate, options=options)
+    steps = f"step in balance(loader, model, accumulate={accumulate})"
+    registered = ", *data.generators" if options == "num_workers=0" else ""
+    text = write_script(is_declared=True, has_backups=has_backups, setup=setup, steps=steps, registered=registered)
+    assert compare(tmp_path, text, stops=(6, 7, 15)).steps == STEPS
+
+
+def test_a_generator_that_a_worker_creates_late_is_named(tmp_path):
+    first = "if not self.generators: self.generators.append(random.Random(0))"
+    setup = AUGMENTED.format(first=first, size=2, options="num_workers=1") + "    data.generators = []"
+    assert_restart(compare(tmp_path, write_script(is_declared=True, setup=setup)), "`dataset.generators[0]`")

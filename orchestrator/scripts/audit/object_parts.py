@@ -21,8 +21,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.scripts.audit.known_classes import is_passed_over, is_users, list_inherited_attributes
-from ripieno.orchestrator.scripts.loading.data_order import compute_digest, read_generator
-from ripieno.orchestrator.scripts.loading.loader_inspection import GENERATORS
+from ripieno.orchestrator.scripts.loading.data_order import GENERATORS, compute_digest, read_generator
 from ripieno.orchestrator.scripts.script_lines import read_generator_scope
 
 MAX_ITEMS = 256

@@ -62,6 +62,11 @@ def ignore_state(*state: Any) -> None:
             _ignored_objects.append(item)
 
 
+def is_ignored(path: str) -> bool:
+    """Return whether the script has marked a variable or an attribute by its name."""
+    return any(re.search(rf"(^|\.){re.escape(name)}($|[.\[])", path) for name in _ignored_names)
+
+
 class Evidence(msgspec.Struct):
     """The part of a checkpoint by which the next start is audited.
 
@@ -203,7 +208,7 @@ class StateAudit:
         self._latest = None
         comparison = Comparison(evidence.saved, now, is_one_process=False)
         differences = [item for item in comparison.differences if _name_variable(item) not in skipped]
-        differences = [item for item in differences if not _is_ignored(item)]
+        differences = [item for item in differences if not is_ignored(item.path)]
         atexit.register(_restart_after_name_error, [item.path for item in comparison.unset], restart)
 
         def locate(path: str) -> str:
@@ -242,7 +247,7 @@ class StateAudit:
         kept = {item.place for item in differences}
         edits = Comparison(evidence.saved, self._setup, is_one_process=False).differences
         undone = [item for item in edits if item.is_number and item.holder and is_setting(item)]
-        undone = [item for item in undone if item.place not in kept and not _is_ignored(item)]
+        undone = [item for item in undone if item.place not in kept and not is_ignored(item.path)]
         if edit := next((item for item in undone if item.holder is Holder.VARIABLES), None):
             return Verdict(
                 f"`{edit.path}` was edited, but the checkpoint would undo that, since the loop changes another part of "
@@ -269,7 +274,7 @@ class StateAudit:
         began_s = time.monotonic()
         differences = Comparison(now, self._start, is_one_process=True, variables=self._first).differences
         self.spent_s += time.monotonic() - began_s
-        return [item for item in differences if not item.holder and not _is_ignored(item)]
+        return [item for item in differences if not item.holder and not is_ignored(item.path)]
 
     def _describe(self, differences: Iterable[Difference], singular: str, plural: str) -> str:
         names = list(dict.fromkeys(item.subject for item in differences))
@@ -295,10 +300,6 @@ def _is_waiting(iterator: Any) -> bool:
 
 def _name_variable(item: Difference) -> str:
     return re.split(r"[.\[]", item.path)[0]
-
-
-def _is_ignored(item: Difference) -> bool:
-    return any(re.search(rf"(^|\.){re.escape(name)}($|[.\[])", item.path) for name in _ignored_names)
 
 
 def _is_ignored_file(name: str) -> bool:

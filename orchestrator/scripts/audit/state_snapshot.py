@@ -30,7 +30,7 @@ from ripieno.orchestrator.scripts.audit.object_parts import (
     sample_items,
 )
 from ripieno.orchestrator.scripts.audit.value_digests import UNREAD, Digests, is_dense
-from ripieno.orchestrator.scripts.loading.loader_inspection import GENERATORS
+from ripieno.orchestrator.scripts.loading.data_order import GENERATORS
 from ripieno.orchestrator.scripts.script_lines import list_scopes
 from ripieno.orchestrator.scripts.script_sources import list_tested_names
 

@@ -179,7 +179,7 @@ class StoreSteps(StepSource):
         self._start_reading(reader)  # before the sampler draws its seed, as in DataLoader
         if self._autosave is not None:
             accumulate = self.options.accumulate
-            self._row = self._autosave.begin_epoch(StorePeers(self._exchange), loader, self._row, accumulate)
+            self._row = self._autosave.begin_epoch(StorePeers(self._exchange), loader, self._row, accumulate, reader)
             self.index = self._row // accumulate
         assert loader.batch_sampler is not None
         self._sampled: Iterator[Any] = islice(loader.batch_sampler, self._row, None)

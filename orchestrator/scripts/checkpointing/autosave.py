@@ -25,7 +25,7 @@ from torch import nn
 
 from ripieno._shared.ballots import Wish
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.scripts.audit.state_audit import StateAudit
+from ripieno.orchestrator.scripts.audit.state_audit import StateAudit, is_ignored
 from ripieno.orchestrator.scripts.checkpoint_interfaces import Peers, TrainingState
 from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import CheckpointFolder, Manifest
 from ripieno.orchestrator.scripts.checkpointing.checkpoint_writer import CheckpointWriter, SaveFailed
@@ -58,6 +58,7 @@ from ripieno.orchestrator.scripts.launch import autosave_channel
 from ripieno.orchestrator.scripts.launch.autosave_channel import AutosaveSettings, RankChannel
 from ripieno.orchestrator.scripts.launch.replacements import is_replacement
 from ripieno.orchestrator.scripts.loading import data_order
+from ripieno.orchestrator.scripts.loading.batch_loading import BatchReader
 from ripieno.orchestrator.scripts.ranks.script_group import ScriptGroup
 
 FIRST_CHECK_S = 3.0
@@ -255,18 +256,21 @@ class Autosave:
 
     # -- the loop ---------------------------------------------------------------------------------------------------
 
-    def begin_epoch(self, peers: Peers, loader: Any, skipped: int, accumulate: int = 1) -> int:
+    def begin_epoch(
+        self, peers: Peers, loader: Any, skipped: int, accumulate: int = 1, reader: BatchReader | None = None
+    ) -> int:
         """Note the start of a pass over the training loader. Raises LoopError.
 
         Args:
             skipped: The batches that the script or its framework leaves out.
+            reader: Loads the batches, unless the loader is used as it is.
 
         Returns:
             The batches to leave out.
         """
         self._peers = peers
         loaders = [loader, *self.loaders]
-        self._held.begin_pass(loaders)
+        self._held.begin_pass(loaders, reader)
         if self._declared is not None:
             self._declared.begin_pass()
         if not self._has_compared and not self._has_joined:
@@ -283,6 +287,8 @@ class Autosave:
             self._has_begun = False  # in case the script has looked at a batch
             resumed = self.resumption.begin_epoch(self.state, peers, loaders, accumulate)
             skipped = skipped if skipped and self.state.is_framework else resumed
+            if reader is not None:
+                reader.restore_draws(self.resumption.worker_draws)
         self._epoch_start = EpochStart(
             generators=data_order.read_global_generators(self._device),
             samplers=data_order.read_samplers(loaders),
@@ -506,6 +512,11 @@ class Autosave:
             return lasting
         if list_trainable(self.state) != self._trainable:
             return "the loop has changed which parameters train"
+        if (draws := self._held.read_worker_draws()) and draws.late and not is_ignored(draws.late):
+            return (
+                f"the loader's workers create `{draws.late}` while they read. Create it in `worker_init_fn`, or call "
+                f'`ignore_state("{draws.late}")` to accept other random numbers'
+            )
         if self._declared is not None:
             return self._declared.find_obstacle()
         return loop_position.find_loop_obstacle(self._list_loops(), self._first_loops, self._epoch)
@@ -522,6 +533,7 @@ class Autosave:
         loops = self._list_loops()
         stream = self._held.stream
         values = self.state.values
+        workers = self._held.read_worker_draws()
         return RankRecord(
             identity=self._identity,
             first_loops={} if self._has_joined else self._first_loops,
@@ -546,6 +558,7 @@ class Autosave:
             has_own_parameters=self.state.has_own_parameters,
             draws=None if stream is None else stream.draws,
             latest_batch=None if stream is None else stream.digest_latest(),
+            workers=None if workers is None else (list(map(tuple, workers.reports)), workers.turn),
             evidence=self.audit.collect_evidence(self._folder.path, get_checkpoint_dir()),
         )
 

@@ -12,8 +12,9 @@ from ripieno.orchestrator.scripts.checkpoint_interfaces import TrainingState
 from ripieno.orchestrator.scripts.checkpointing.in_place_state import InPlace
 from ripieno.orchestrator.scripts.checkpointing.loop_state import DeclaredValues
 from ripieno.orchestrator.scripts.checkpointing.stream_trace import StreamTrace
-from ripieno.orchestrator.scripts.loading.data_order import list_order_state
-from ripieno.orchestrator.scripts.loading.loader_inspection import GENERATORS
+from ripieno.orchestrator.scripts.loading.batch_loading import BatchReader
+from ripieno.orchestrator.scripts.loading.data_order import GENERATORS, list_order_state
+from ripieno.orchestrator.scripts.loading.worker_draws import WorkerDraws
 
 
 class HeldState:
@@ -29,13 +30,19 @@ class HeldState:
         self.stream: StreamTrace | None = None
         self._state = state
         self._loaders: list[Any] = []  # weak references, or a loader's workers would outlast its epoch
+        self._reader = _refer(None)
         self._has_new_loader = False
         self._variables: Sequence[tuple[str, Any]] = ()
 
-    def begin_pass(self, loaders: Sequence[Any]) -> None:
+    def begin_pass(self, loaders: Sequence[Any], reader: BatchReader | None) -> None:
+        self._reader = _refer(None) if reader is None else ref(reader)
         self._has_new_loader |= bool(self._loaders) and self._loaders[0]() is not loaders[0]
         self._loaders = [ref(item) if type(item).__weakrefoffset__ else _refer(item) for item in loaders]
         self.stream = None
+
+    def read_worker_draws(self) -> WorkerDraws | None:
+        reader: BatchReader | None = self._reader()
+        return None if reader is None else reader.read_draws()
 
     @contextmanager
     def include_variables(self, variables: list[tuple[str, Any]]) -> Iterator[None]:

@@ -14,8 +14,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.scripts.introspection.plain_values import NotPlain, PlainValues
-from ripieno.orchestrator.scripts.loading.data_order import read_generator, write_generator
-from ripieno.orchestrator.scripts.loading.loader_inspection import GENERATORS
+from ripieno.orchestrator.scripts.loading.data_order import GENERATORS, read_generator, write_generator
 from ripieno.orchestrator.scripts.script_lines import LIBRARIES
 
 CONTAINERS = (MutableMapping, list, deque, set)

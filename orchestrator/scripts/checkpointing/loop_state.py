@@ -101,8 +101,11 @@ class DeclaredValues:
     def _may_fill(self, name: str, saved: Any) -> bool:
         """Return whether the epoch's first lines have made the object again, and may have an alias of it."""
         value = self._values.get(name)
-        if value is self._initial.get(name) or value is not self._own.get(name) or type(value) is not type(saved):
-            return False
-        if value is not None and isinstance(value, Tensor | np.ndarray):
-            return bool(value.shape == saved.shape and value.dtype == saved.dtype)
-        return is_fillable(value)
+        is_made_again = value is not self._initial.get(name) and value is self._own.get(name)
+        return is_made_again and _has_same_layout(value, saved)
+
+
+def _has_same_layout(value: Any, saved: Any) -> bool:
+    if isinstance(value, Tensor | np.ndarray) and type(value) is type(saved):
+        return bool(value.shape == saved.shape and value.dtype == saved.dtype)
+    return type(value) is type(saved) and is_fillable(value)

@@ -48,6 +48,7 @@ class RankRecord(NamedTuple):
         gradients: See `SummedGradients.file`.
         has_own_parameters: See `TrainingState`.
         draws, latest_batch: Those of a `StreamTrace`.
+        workers: The fields of a `WorkerDraws`.
         evidence: The result of `StateAudit.collect_evidence`.
     """
 
@@ -74,6 +75,7 @@ class RankRecord(NamedTuple):
     has_own_parameters: bool = False
     draws: dict[int, Any] | None = None
     latest_batch: int | None = None
+    workers: tuple[list[Any], int] | None = None
     evidence: bytes = b""
 
 

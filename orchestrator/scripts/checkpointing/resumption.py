@@ -28,6 +28,7 @@ from ripieno.orchestrator.scripts.clock_readings import Clocks
 from ripieno.orchestrator.scripts.introspection.loop_position import LoopJumps
 from ripieno.orchestrator.scripts.introspection.script_variables import ScriptVariables
 from ripieno.orchestrator.scripts.loading import data_order
+from ripieno.orchestrator.scripts.loading.worker_draws import Report, WorkerDraws
 
 
 class Resumption:
@@ -62,6 +63,13 @@ class Resumption:
         self._settings = settings
         self._was_present = rank in checkpoint.manifest.ranks
         self.is_same_rank = self._was_present and not self.is_resized
+
+    @property
+    def worker_draws(self) -> WorkerDraws | None:
+        if self.record.workers is None or not self.is_same_rank:
+            return None
+        reports, turn = self.record.workers
+        return WorkerDraws([Report(*report) for report in reports], turn)
 
     def begin(self, state: TrainingState) -> None:
         numbers = self._settings.read()

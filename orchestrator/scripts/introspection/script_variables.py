@@ -40,8 +40,7 @@ from ripieno.orchestrator.scripts.introspection.plain_values import (
     PlainValues,
     is_learned,
 )
-from ripieno.orchestrator.scripts.loading.data_order import compute_digest, read_generator, write_generator
-from ripieno.orchestrator.scripts.loading.loader_inspection import GENERATORS
+from ripieno.orchestrator.scripts.loading.data_order import GENERATORS, compute_digest, read_generator, write_generator
 from ripieno.orchestrator.scripts.script_lines import LIBRARIES, is_installed, read_locals
 
 TEMPORARY_BYTES = 1 << 16

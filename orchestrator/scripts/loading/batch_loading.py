@@ -8,6 +8,7 @@ from contextlib import suppress
 from copy import copy
 from functools import partial
 from typing import Any, NoReturn, TypeAlias
+from weakref import ref
 
 import numpy as np
 import torch
@@ -15,6 +16,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 
 from ripieno._shared.private_names import get_private
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.scripts.loading.worker_draws import Report, ReportingWorker, WorkerDraws
 from ripieno.orchestrator.scripts.ranks.ray_train import is_prepared_loader, move_to_device
 
 Shards: TypeAlias = Sequence[Sequence[Any]]
@@ -53,28 +55,92 @@ class BatchReader:
         self.prefetch = loader.num_workers * (loader.prefetch_factor or 0)
         self._requests = _Requests()
         self._prepared = copy(loader) if is_prepared_loader(loader) else None  # a copy, since it is a weak key
-        collate, options = partial(_collate, loader.collate_fn), {name: getattr(loader, name) for name in OPTIONS}
+        self._worker = ReportingWorker(loader.worker_init_fn, loader.collate_fn)
+        options = {name: getattr(loader, name) for name in OPTIONS} | {"worker_init_fn": self._worker.start}
         dataset: Any = _Batched(loader.dataset) if getattr(loader.dataset, "__getitems__", None) else loader.dataset
-        self._loader = DataLoader(dataset, batch_sampler=self._requests, collate_fn=collate, **options)
+        self._create_loader = partial(
+            DataLoader, dataset, batch_sampler=self._requests, collate_fn=self._worker.collate, **options
+        )
+        self._loader = self._create_loader()
+        self._restored: WorkerDraws | None = None
+        self._pass: Callable[[], _Pass | None] = lambda: None  # weak, so that the workers end with their pass
 
     def start(self, get_indices: Callable[[Any], Any]) -> Callable[[Sequence[Hashable]], Any]:
         """Begin a pass. The result takes the block to load and those to read ahead, and returns the first's batch."""
-        requests, loaded = self._requests, dict[Hashable, Any]()
-        requests.missing, requests.sent = deque(), deque()
-        iterator = iter(self._loader)
+        current = _Pass(self._loader, self._requests)
+        self._pass = ref(current)
 
         def load(blocks: Sequence[Hashable]) -> Any:
-            for block in loaded.keys() - set(blocks):
-                del loaded[block]
-            missing = (block for block in blocks if block not in loaded and block not in requests.sent)
-            requests.missing = deque((block, get_indices(block)) for block in missing)
-            while blocks[0] not in loaded:
-                batch = next(iterator)
-                loaded[requests.sent.popleft()] = batch
-            batch = loaded.pop(blocks[0])
+            if self._restored is not None:
+                self._restart_workers(current, self._restored)
+            batch = current.load(blocks, get_indices)
             return batch if self._prepared is None else move_to_device(self._prepared, batch)
 
         return load
+
+    def read_draws(self) -> WorkerDraws | None:
+        """Return the workers' generators, or None if no worker runs."""
+        current = self._pass()
+        return self._restored or (current.read_draws() if current is not None and self._loader.num_workers else None)
+
+    def restore_draws(self, draws: WorkerDraws | None) -> None:
+        """Have the next batch come from workers that continue from these, if there are as many."""
+        self._restored = draws if draws is not None and len(draws.reports) == self._loader.num_workers else None
+
+    def _restart_workers(self, current: _Pass, draws: WorkerDraws) -> None:
+        current.end()
+        self._restored = None
+        self._worker.restored = draws
+        self._loader = self._create_loader(generator=torch.Generator())  # the saved pass has drawn its seed already
+        current.begin(self._loader, draws.turn)
+        self._worker.restored = None
+        self._loader.generator = self._create_loader.keywords["generator"]
+
+
+class _Pass:
+    """The batches of one pass that were read ahead, and the workers' reports after those that the loop has taken."""
+
+    def __init__(self, loader: DataLoader[Any], requests: _Requests) -> None:
+        self._requests = requests
+        self.begin(loader, 0)
+
+    def begin(self, loader: DataLoader[Any], turn: int) -> None:
+        self._requests.missing, self._requests.sent = deque(), deque()
+        self._loaded: dict[Hashable, tuple[Any, Report | None]] = {}
+        self._reports: dict[int, Report] = {}
+        self._workers = loader.num_workers
+        self._turn = turn
+        self._iterator: Iterator[Any] = iter(loader)
+        for _ in range(turn):  # the workers get requests in turn
+            self._receive()
+
+    def end(self) -> None:
+        self._iterator = iter(())
+
+    def load(self, blocks: Sequence[Hashable], get_indices: Callable[[Any], Any]) -> Any:
+        for block in self._loaded.keys() - set(blocks):
+            del self._loaded[block]
+        missing = (block for block in blocks if block not in self._loaded and block not in self._requests.sent)
+        self._requests.missing = deque((block, get_indices(block)) for block in missing)
+        while blocks[0] not in self._loaded:
+            self._receive()
+        batch, report = self._loaded.pop(blocks[0])
+        if report is not None:
+            self._reports[report.worker] = report
+            self._turn = (report.worker + 1) % self._workers
+        return batch
+
+    def read_draws(self) -> WorkerDraws:
+        if len(self._reports) < self._workers:  # no batch was requested yet, and a whole round keeps the turn
+            for _ in range(self._workers):
+                self._receive()
+        return WorkerDraws([self._reports[worker] for worker in range(self._workers)], self._turn)
+
+    def _receive(self) -> None:
+        batch, report = next(self._iterator)
+        self._loaded[self._requests.sent.popleft()] = batch, report
+        if report is not None:
+            self._reports.setdefault(report.worker, report)  # a pass begins with an empty batch from each worker
 
 
 class BatchLoader(BatchReader):
@@ -183,7 +249,3 @@ def _refuse_sampler(reason: str, fix: str) -> NoReturn:
 
 def _find_rank(sampler: object) -> str:
     return next((name for name in RANK_ATTRIBUTES if hasattr(sampler, name)), "")
-
-
-def _collate(collate: Callable[[Any], Any], samples: Any) -> Any:
-    return collate(samples) if len(samples) else None

@@ -13,8 +13,7 @@ from zlib import crc32
 import numpy as np
 import torch
 
-from ripieno.orchestrator.scripts.loading.loader_inspection import GENERATORS
-
+GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
 LINKS = ("base_dataloader", "batch_sampler", "sampler", "_sampler", "dataset")
 COUNTER = re.compile("epoch|iteration|seed")
 MAX_INDICES = 1 << 22

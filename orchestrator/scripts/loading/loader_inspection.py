@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Iterable
 from copy import copy, deepcopy
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import numpy as np
-import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.loading.batch_loading import UNSHARED, BatchLoader, has_own_iteration
+from ripieno.orchestrator.scripts.loading.data_order import GENERATORS
 from ripieno.orchestrator.scripts.loading.seeded_reading import borrow_generators
-
-GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
 
 _sampler_reasons = WeakKeyDictionary[DataLoader[Any], str]()
 

@@ -118,7 +118,7 @@ class SharedEpochs:
         self._autosave = autosave
         if autosave is None or dealer.unshared_because:
             return
-        batches = autosave.begin_epoch(ReplicaPeers(replica, autosave), self._loader, skipped, accumulate)
+        batches = autosave.begin_epoch(ReplicaPeers(replica, autosave), self._loader, skipped, accumulate, self.batches)
         if autosave.is_resuming and batches != dealer.iterations:
             dealer.passes -= 1
             batches -= batches % dealer.accumulation
