@@ -55,6 +55,7 @@ NOT_LIMITS = {
     *("server.CACHE_S", "minimal_ray_node.IDLE_WORKER_S"),  # caches
     "trial_executor.LONGEST_WAIT_S",  # one turn of a loop
     "key_and_certificate_generation.BACKDATED",
+    "clock_readings.WALL_S",  # tells a reading of the clock from other numbers
 }
 
 

@@ -150,8 +150,10 @@ def test_the_readmes_loop_takes_the_plain_loops_step():
     plain = deepcopy(model)
     names = {"loader": loader, "model": model, "lengths": LENGTHS[:32], "loss_fn": average_tokens}
     exec(loop, names | {"optimizer": torch.optim.SGD(model.parameters(), 0.1)})
-    (sum(average_tokens(plain, batch) for batch in loader) / 8).backward()
-    torch.optim.SGD(plain.parameters(), 0.1).step()
+    for _ in range(90):
+        (sum(average_tokens(plain, batch) for batch in loader) / 8).backward()
+        torch.optim.SGD(plain.parameters(), 0.1).step()
+        plain.zero_grad()
     torch.testing.assert_close(model.state_dict(), plain.state_dict())
 
 
