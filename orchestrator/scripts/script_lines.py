@@ -7,7 +7,7 @@ import sysconfig
 import traceback
 from collections.abc import Iterator
 from functools import cache
-from inspect import CO_OPTIMIZED
+from inspect import CO_GENERATOR, CO_OPTIMIZED
 from itertools import takewhile
 from pathlib import Path
 from types import FrameType
@@ -31,6 +31,7 @@ class Scope(NamedTuple):
     line: int
     variables: dict[str, Any]
     module_variables: dict[str, Any]
+    is_generator: bool
 
 
 def list_scopes() -> list[Scope]:
@@ -55,6 +56,7 @@ def _read_scope(frame: FrameType) -> Scope:
         line=frame.f_lineno,
         variables=frame.f_globals if is_module else read_locals(frame),
         module_variables=frame.f_globals,
+        is_generator=bool(code.co_flags & CO_GENERATOR),
     )
 
 

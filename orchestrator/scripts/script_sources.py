@@ -8,6 +8,8 @@ import sys
 import warnings
 from collections.abc import Iterable, Iterator
 from functools import cache
+from itertools import pairwise
+from pathlib import Path
 from typing import Any
 
 from ripieno.orchestrator.scripts.script_lines import list_scopes
@@ -57,6 +59,38 @@ def list_target_names(statement: ast.For) -> list[str]:
 def list_texts(file: str) -> set[str]:
     constants = (node.value for node in list_nodes(file) if isinstance(node, ast.Constant))
     return {value for value in constants if isinstance(value, str)}
+
+
+@cache
+def list_attribute_paths(file: str) -> set[tuple[tuple[str, ...], bool]]:
+    """Return each chain of names such as `a.b.c`, and whether it is assigned."""
+    attributes = (node for node in list_nodes(file) if isinstance(node, ast.Attribute))
+    return {(path, isinstance(node.ctx, ast.Store)) for node in attributes if (path := _spell(node))}
+
+
+def find_collecting_line() -> str:
+    """Return the line that passes a running generator to a function such as `list`, which hides its items, or ""."""
+    for outer, inner in pairwise(list_scopes()):
+        if inner.is_generator and not outer.is_generator and outer.line not in _list_iterating_lines(outer.file):
+            return f"{Path(outer.file).name}:{outer.line}"
+    return ""
+
+
+@cache
+def _list_iterating_lines(file: str) -> set[int]:
+    """Return the lines that take one item from an iterator, and keep no earlier one."""
+    lines: set[int] = set()
+    for node in list_nodes(file):
+        match node:
+            case ast.For(iter=last) | (ast.YieldFrom() | ast.Call(func=ast.Name(id="next")) as last):
+                lines.update(range(node.lineno, (last.end_lineno or 0) + 1))
+    return lines
+
+
+def _spell(node: ast.expr) -> tuple[str, ...]:
+    if isinstance(node, ast.Attribute):
+        return (*owner, node.attr) if (owner := _spell(node.value)) else ()
+    return (node.id,) if isinstance(node, ast.Name) else ()
 
 
 @cache

@@ -31,6 +31,7 @@ KEEP_BEST = """
         torch.save(net.state_dict(), "best.pt")
 """
 SET_RATE = "optimizer.param_groups[0]['lr'] = "
+IMPORT_AVERAGER = "from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager as Averager"
 CASES = {
     "an overwritten best model": Case(
         {
@@ -242,6 +243,13 @@ def test_backup_workers_have_the_same_form(tmp_path, name):
         ({"first": "if epoch == 1: net[1].p = 0.5"}, ".p`"),
         ({"last": "if 'n' not in globals(): n = 0\nn += 1", "result": "n"}, "`n`"),
         ({"setup": "rows = np.nditer(np.ones(99))", "each": "next(rows)"}, "`rows` cannot be read"),
+        ({"top": IMPORT_AVERAGER, "setup": "averager = Averager(9)", "each": "averager.step += 1"}, "`averager.step`"),
+        ({"top": "import tqdm; bar = tqdm.tqdm()", "each": "bar.update()", "result": "bar.n"}, "`bar.n`"),
+        ({"last": "if epoch == 0: torch.set_default_dtype(torch.double)"}, "get_default_dtype"),
+        ({"last": "if epoch == 0: net[0].weight.register_hook(lambda gradient: 0 * gradient)"}, "hooks`"),
+        ({"setup": "optimizer.register_step_post_hook(lambda *_, seen=[]: seen.append(1))"}, "`optimizer"),
+        ({"last": "os.environ['PHASE'] = str(epoch)"}, "`os.environ`"),
+        ({"top": "import contextvars; n = contextvars.ContextVar('n')", "each": "n.set(step.index)"}, "`n`"),
         ({"setup": "large = np.zeros(1 << 22)", "each": "large[77] += 1", "result": "large[77]"}, "`large`"),
         (
             {"first": "for step in balance(loader, model):\n    for _ in step: (0 * model(inputs).sum()).backward()"},
@@ -252,6 +260,12 @@ def test_backup_workers_have_the_same_form(tmp_path, name):
 )
 def test_a_declared_script_that_forgets_state_starts_again(tmp_path, parts, cause):
     assert_restart(compare(tmp_path, write_script(is_declared=True, **parts)), cause)
+
+
+def test_a_generator_that_trains_starts_again_if_its_items_are_collected(tmp_path):
+    text = write_script(is_declared=True, is_in_function=True, last="yield epoch")
+    assert compare(tmp_path / "loop", text.replace("\nmain()", "\nfor _ in main(): pass")).steps == STEPS
+    assert_restart(compare(tmp_path, text.replace("\nmain()", "\nreport(sum(main()))")), "train.py:")
 
 
 def test_a_declared_loop_needs_no_bytecode_and_no_shadowed_builtin(tmp_path):

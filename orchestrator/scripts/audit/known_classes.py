@@ -33,12 +33,18 @@ PLUMBING = """
 """Handles, and tables that cannot be changed."""
 
 PASSED_OVER = frozenset((RUNNERS + REPORTERS + PLUMBING).split())
+TOOLS = ("transformers.data", "transformers.optimization", "peft.tuners.adalora", "torch.cuda.amp",
+         "torch.distributed.algorithms")  # fmt: skip
+"""The runners' parts whose objects a script makes itself, such as a collator or PowerSGD's state. They count."""
+
 ASSIGNMENT = re.compile(r"\bself\.(\w+)(?::[^=\n]+)? = ")
 MODULE_ATTRIBUTES = frozenset({*vars(nn.Module()), "_compiled_call_impl"})
 
 
 @cache
 def is_passed_over(module: str) -> bool:
+    if module.startswith(TOOLS):
+        return False
     parts = module.split(".")
     return module.startswith("ripieno_") or any(".".join(parts[:end]) in PASSED_OVER for end in (1, 2, 3))
 

@@ -6,8 +6,9 @@ import gc
 import io
 import warnings
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import cache, cached_property, partial
 from itertools import islice
 from types import BuiltinMethodType, FunctionType, GeneratorType, MemberDescriptorType, MethodType, ModuleType
@@ -30,6 +31,8 @@ MAX_KEY = 60
 IMMUTABLE_TYPE = 1 << 8
 HEAP_TYPE = 1 << 9
 HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+TENSOR_HOOKS = ("_backward_hooks", "_post_accumulate_grad_hooks")
+OPTIMIZER_HOOKS = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 ZERO_ATTRIBUTES = ("ds_", "applied_pre_backward", "pre_bwd_fn", "post_bwd_fn", "_original_param", "_external_params")
 """The starts of the names under which ZeRO-3 keeps its counters on the model's layers."""
 
@@ -108,13 +111,17 @@ def list_parts(value: Any, *, is_saved: bool) -> Parts:
         return {"": value.shape, ".values": value.iloc[:: len(value) // 64 + 1].to_numpy().tolist()}
     if issubclass(kind, torch.amp.GradScaler):
         return {"": value.state_dict()}
-    if "lru_cache" in kind.__name__:  # its results do not depend on it
-        return {}
+    if kind is ContextVar:
+        return {"": value.get(None)}
+    if kind.__name__ == "_lru_cache_wrapper":
+        return {".results": _list_shared_results(value) or None}
     attributes = _read_attributes(value)
     if issubclass(kind, nn.Module):
         return _list_module_parts(value, attributes, is_saved=is_saved)
     if issubclass(kind, Optimizer):
+        hooks = _select_hooks(attributes.get(name) for name in OPTIMIZER_HOOKS)
         attributes = {name: item for name, item in attributes.items() if not _is_optimizers(value, name)}
+        attributes["hooks"] = hooks or None
         if not is_saved:
             attributes |= {"state": list(value.state.values()), "param_groups": value.param_groups}
     return _list_instance_parts(value, attributes)
@@ -196,9 +203,31 @@ def _list_module_parts(module: nn.Module, attributes: dict[str, Any], *, is_save
         own = {name: item for name, item in own.items() if not name.startswith(ZERO_ATTRIBUTES)}
     if is_passed_over(str(type(module).__module__)):
         tensors = {name: item for name, item in tensors.items() if name not in module._non_persistent_buffers_set}
-    hooks = [hook for name in HOOKS for hook in list(attributes.get(name, {}).values()) if not is_unread(hook)]
+    hooks = _select_hooks(attributes.get(name) for name in HOOKS)
+    hooks += _select_hooks(getattr(tensor, name, None) for tensor in tensors.values() for name in TENSOR_HOOKS)
+    hooks += [pair for pair in attributes.get("_comm_hooks", ()) if not is_unread(pair[0])]  # DDP's, with their state
     own |= {"hooks": hooks or None, "training": None if is_saved else attributes.get("training")}
     return _name_attributes(own | tensors | attributes.get("_modules", {}))
+
+
+def _select_hooks(tables: Iterable[dict[int, Any] | None]) -> list[Any]:
+    return [hook for table in tables if table for hook in list(table.values()) if not is_unread(hook)]
+
+
+def _list_shared_results(cached: Any) -> list[Any]:
+    """Return the results of the user's cached function that a caller may change for the next one."""
+    if not is_users(str(cached.__module__)):
+        return []
+    held = [item for item in gc.get_referents(cached) if item is not vars(cached)]
+    if cached.cache_info().maxsize is None:
+        results = [item for table in held if type(table) is dict for item in table.values()]
+    else:
+        results = [item for item in held if not (type(item) is dict and all(map(_is_cache_link, item.values())))]
+    return [item for item in results if type(item) in (list, dict, set) or is_users(str(type(item).__module__))]
+
+
+def _is_cache_link(item: Any) -> bool:
+    return type(item).__name__ == "_lru_list_elem"
 
 
 def _list_function_parts(function: FunctionType) -> Parts:

@@ -28,7 +28,7 @@ from ripieno.orchestrator.scripts.audit.snapshot_comparison import Comparison, D
 from ripieno.orchestrator.scripts.audit.state_snapshot import Holder, Holdings, Snapshot, StateReader, Unreadable
 from ripieno.orchestrator.scripts.audit.value_digests import NOTHING, NUMBERED_TEXT
 from ripieno.orchestrator.scripts.script_lines import list_scopes
-from ripieno.orchestrator.scripts.script_sources import list_texts
+from ripieno.orchestrator.scripts.script_sources import find_collecting_line, list_texts
 
 MAX_TIME_SHARE = 0.003
 """Beyond it, the audit leaves out epochs."""
@@ -144,6 +144,8 @@ class StateAudit:
         Args:
             skipped: The variables that the next iteration sets anyway.
         """
+        if line := find_collecting_line():
+            return f"{line} collects the items of a generator that trains. Loop over it with `for`"
         changes = self._finding or self._list_changes(self._take())
         changes = [change for change in changes if _name_variable(change) not in skipped]
         if self._unreadable is not None:

@@ -29,6 +29,7 @@ from ripieno.orchestrator.scripts.audit.object_parts import (
     name_kind,
     sample_items,
 )
+from ripieno.orchestrator.scripts.audit.process_settings import read_process_settings
 from ripieno.orchestrator.scripts.audit.value_digests import UNREAD, Digests, is_dense
 from ripieno.orchestrator.scripts.loading.data_order import GENERATORS
 from ripieno.orchestrator.scripts.script_lines import list_scopes
@@ -37,6 +38,7 @@ from ripieno.orchestrator.scripts.script_sources import list_tested_names
 MAX_NODES = 200_000
 SAVED = "saved"
 REGISTERED = "<registered>"
+PROCESS = "<process>"
 
 
 class Unreadable(Exception):
@@ -276,6 +278,7 @@ def _list_roots(holdings: Holdings) -> Iterator[tuple[str, dict[str, Any]]]:
             if variables.get("__name__") == name and not any(module is item for item in holdings.unread):  # no alias
                 short = name.rpartition(".")[2]
                 yield name, {f"{short}.{key}": item for key, item in variables.items() if key[:2] != "__"}
+    yield PROCESS, read_process_settings(scopes)
     registered = {}
     for item in (*holdings.objects, *holdings.owners):
         name = type(item).__name__

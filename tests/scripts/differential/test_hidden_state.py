@@ -27,6 +27,9 @@ HOLDERS = {  # the definition of a place, and the expression for its number; NAM
     "buffer": ("net.register_buffer('NAME', torch.zeros(()), persistent=False)", "net.NAME"),
     "loss": ("NAME = nn.HuberLoss(delta=0)", "NAME.delta"),
     "bytes": ("NAME = bytearray(1)", "NAME[0]"),
+    "cache": ("@functools.cache\ndef NAME(): return [0]", "NAME()[0]"),
+    "bounded cache": ("@functools.lru_cache(2)\ndef NAME(key): return {key: 0}", "NAME('n')['n']"),
+    "library": ("torch.nn.NAME = 0", "torch.nn.NAME"),
     "counter": ("NAME = collections.Counter()", "NAME['n']"),
 }
 SOURCES = {  # the definition of an object whose reading changes it, and the expression for its next number
