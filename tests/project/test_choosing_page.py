@@ -17,20 +17,20 @@ from ripieno.orchestrator.spec.external_program_section import Command
 from ripieno.orchestrator.spec.shared_sections import Times
 from tests.project.test_docs import MANUAL
 
-BALANCED = "integration.test_balance::test_uneven_plans_give_the_unbalanced_scripts_losses_and_weights"
-FRAMEWORKS = "integration.test_balanced_frameworks::test_moved_batches_give_the_unbalanced_scripts_logs_and_weights"
-SKIPPED = "integration.test_own_loop::test_a_slow_rank_of_a_framework_runs_fewer_passes"
-REFUSED = "integration.test_own_loop_wrappers"
-REPLACED = "e2e.test_own_loop_runs::test_a_lost_rank_is_replaced_while_the_others_keep_running"
-RESTARTED = "e2e.test_command_runs::test_a_killed_worker_restarts_the_command_without_using_a_retry"
-RAY_TRAIN = "e2e.test_own_loop_ray_train::test_the_models_are_those_of_ddp_also_after_a_lost_worker"
-SHARDED = "integration.test_collective_gangs"
-NO_REPLAY = "no", "e2e.test_own_loop_runs::test_the_run_has_a_timeline_time_saved_and_metrics"
+BALANCED = "scripts.test_balance::test_uneven_plans_give_the_unbalanced_scripts_losses_and_weights"
+FRAMEWORKS = "scripts.test_balanced_frameworks::test_moved_batches_give_the_unbalanced_scripts_logs_and_weights"
+SKIPPED = "scripts.test_own_loop::test_a_slow_rank_of_a_framework_runs_fewer_passes"
+REFUSED = "scripts.test_own_loop_wrappers"
+REPLACED = "scripts.test_own_loop_runs::test_a_lost_rank_is_replaced_while_the_others_keep_running"
+RESTARTED = "scripts.test_command_runs::test_a_killed_worker_restarts_the_command_without_using_a_retry"
+RAY_TRAIN = "scripts.test_own_loop_ray_train::test_the_models_are_those_of_ddp_also_after_a_lost_worker"
+SHARDED = "train.test_collective_gangs"
+NO_REPLAY = "no", "scripts.test_own_loop_runs::test_the_run_has_a_timeline_time_saved_and_metrics"
 
 EVIDENCE = {  # for each cell, its text and the test that shows it; in brackets, a value of one of its parameters
     "DDP": (
         ("yes", f"{BALANCED}[ddp]"),
-        ("yes", "integration.test_own_loop::test_the_others_train_on_a_stragglers_batches"),
+        ("yes", "scripts.test_own_loop::test_the_others_train_on_a_stragglers_batches"),
         ("yes", f"{REPLACED}[killed]"),
         NO_REPLAY,
     ),
@@ -60,21 +60,21 @@ EVIDENCE = {  # for each cell, its text and the test that shows it; in brackets,
     ),
     "Accelerate": (
         ("yes", f"{FRAMEWORKS}[accelerate, slow rank]"),
-        ("yes", "integration.test_own_loop_accelerate::test_a_slow_rank_runs_fewer_batches[straggler]"),
+        ("yes", "scripts.test_own_loop_accelerate::test_a_slow_rank_runs_fewer_batches[straggler]"),
         ("yes", f"{REPLACED}[accelerate]"),
         NO_REPLAY,
     ),
     "Ray Train": (
-        ("yes", "integration.test_balance::test_ray_trains_workers_balance_their_prepared_loaders"),
+        ("yes", "scripts.test_balance::test_ray_trains_workers_balance_their_prepared_loaders"),
         ("yes", RAY_TRAIN),
         ("restarts", RAY_TRAIN),
         NO_REPLAY,
     ),
     "Task": (
-        ("yes", "simulation.test_balanced_tasks::test_a_slow_worker_computes_less_and_nothing_is_discarded"),
-        ("yes", "integration.test_leases::test_a_straggler_is_reported_and_no_batch_is_discarded_twice"),
-        ("yes", "integration.test_leases::test_each_batch_is_used_once_despite_nan_in_a_backward_pass_and_a_kill"),
-        ("yes", "integration.test_balanced_tasks::test_uneven_plans_give_the_bits_of_one_worker"),
+        ("yes", "train.test_balanced_tasks_simulation::test_a_slow_worker_computes_less_and_nothing_is_discarded"),
+        ("yes", "train.test_leases::test_a_straggler_is_reported_and_no_batch_is_discarded_twice"),
+        ("yes", "train.test_leases::test_each_batch_is_used_once_despite_nan_in_a_backward_pass_and_a_kill"),
+        ("yes", "train.test_balanced_tasks::test_uneven_plans_give_the_bits_of_one_worker"),
     ),
     "Task with FSDP or DeepSpeed": (
         ("yes", f"{SHARDED}::test_a_slow_sharded_worker_gets_less_work"),

@@ -21,7 +21,7 @@ def read_process_settings(scopes: Iterable[Scope]) -> dict[str, Any]:
         "torch.get_default_dtype()": torch.get_default_dtype(),
         "torch.are_deterministic_algorithms_enabled()": torch.are_deterministic_algorithms_enabled(),
     }
-    environment = {}
+    environment: dict[str, str] = {}
     for scope in scopes:
         variables = scope.module_variables | scope.variables
         environment |= {name: os.environ[name] for name in list_texts(scope.file) & os.environ.keys()}
