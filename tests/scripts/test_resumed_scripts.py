@@ -268,6 +268,23 @@ def test_a_generator_that_trains_starts_again_if_its_items_are_collected(tmp_pat
     assert_restart(compare(tmp_path, text.replace("\nmain()", "\nreport(sum(main()))")), "train.py:")
 
 
+def test_a_script_that_works_in_a_new_folder_at_each_start_learns_the_earlier_one(tmp_path):
+    parts = {
+        "top": "import tempfile; os.chdir(tempfile.mkdtemp('-dated', dir='.'))",
+        "last": "torch.save(net.state_dict(), f'epoch-{epoch}.pt')",
+    }
+    assert_restart(compare(tmp_path, write_script(is_declared=True, **parts)), "epoch-0.pt, -dated")
+
+
+def test_a_library_that_is_installed_beside_the_script_raises_no_alarm(tmp_path):
+    files = {
+        "library.py": "calls = []\ndef log(): calls.append(1)",
+        "library-1.dist-info/RECORD": "library.py,,",
+    }
+    parts = {"top": "import ctypes, library; pid = ctypes.CDLL(None).getpid", "each": "library.log()"}
+    assert run_script(tmp_path, write_script(is_declared=True, **parts), (12,), files=files).steps == STEPS
+
+
 def test_a_declared_loop_needs_no_bytecode_and_no_shadowed_builtin(tmp_path):
     parts = {
         "before": "import ctypes, dis; dis.get_instructions = ctypes.pythonapi.PyFrame_LocalsToFast = None",

@@ -6,6 +6,8 @@ import linecache
 import re
 import sys
 from functools import cache
+from importlib.metadata import Distribution
+from pathlib import Path
 
 from torch import nn
 
@@ -55,7 +57,20 @@ def is_users(module: str) -> bool:
     if module.partition(".")[0] in LIBRARIES or is_passed_over(module):
         return False
     file = getattr(sys.modules.get(module), "__dict__", {}).get("__file__")
-    return module == "__main__" or (isinstance(file, str) and not is_installed(file))
+    return module == "__main__" or (isinstance(file, str) and not is_installed(file) and not _is_listed(module, file))
+
+
+def _is_listed(module: str, file: str) -> bool:
+    """Return whether an installer has put a module's file elsewhere, as `pip install --target` does."""
+    path = Path(file).absolute()
+    depth = min(module.count(".") + (path.name == "__init__.py"), len(path.parents) - 1)
+    return path.relative_to(path.parents[depth]) in _list_installed_files(path.parents[depth])
+
+
+@cache
+def _list_installed_files(folder: Path) -> set[Path]:
+    found = (Distribution.at(place) for place in folder.glob("*.dist-info"))
+    return {Path(file) for distribution in found for file in distribution.files or ()}
 
 
 @cache

@@ -262,6 +262,8 @@ def _list_native_parts(value: Any) -> Parts:
     if isinstance(value, Iterator):
         with warnings.catch_warnings(action="ignore"):  # Python 3.12 deprecates it for `itertools`
             return {".position": value.__reduce__()[1:]}
+    if hasattr(type(value), "_restype_"):  # a ctypes function; its address differs between starts
+        return {}
     with suppress(TypeError, ValueError, BufferError):
         return {".bytes": np.frombuffer(memoryview(value).cast("B"), np.uint8)}
     own = getattr(value, "__dict__", None) if type(value).__dictoffset__ else None

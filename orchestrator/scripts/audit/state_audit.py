@@ -73,12 +73,14 @@ class Evidence(msgspec.Struct):
     Attributes:
         setup, saved: The script when its training was set up, and at the save.
         paths: The texts that lead to outputs, by their digests.
+        folder: The working directory.
     """
 
     setup: Snapshot
     saved: Snapshot
     outputs: dict[str, output_files.Output]
     paths: dict[str, str]
+    folder: str
 
 
 class Verdict(NamedTuple):
@@ -179,7 +181,7 @@ class StateAudit:
         numbered = {digest: text for digest, text in reader.texts.items() if digest.startswith(NUMBERED_TEXT)}
         paths = {digest: output_files.shorten_path(Path(text)) for digest, text in numbered.items()}
         paths = {digest: path for digest, path in paths.items() if path in places}
-        encoded = msgspec.msgpack.encode(Evidence(self._setup, reader.snapshot, outputs, paths))
+        encoded = msgspec.msgpack.encode(Evidence(self._setup, reader.snapshot, outputs, paths, str(Path.cwd())))
         self.spent_s += time.monotonic() - began_s
         return encoded
 
@@ -228,10 +230,10 @@ class StateAudit:
         if damage is None or verdict.problem:
             return verdict
         name, problem = damage
-        return Verdict(
-            f"its file {name} {problem}. Put the lines that create or clear it under `if not is_resumed():`, or call "
-            f'`ignore_state("{name}")`'
-        )
+        advice = "Put the lines that create or clear it under `if not is_resumed():`"
+        if evidence.folder != str(Path.cwd()) and Path(evidence.folder, name).exists() and not Path(name).exists():
+            advice = f"The earlier start worked in {evidence.folder}. Use one folder for all starts"
+        return Verdict(f'its file {name} {problem}. {advice}, or call `ignore_state("{name}")`')
 
     def _judge(self, evidence: Evidence, differences: list[Difference]) -> Verdict:
         assert self._setup is not None
@@ -284,7 +286,9 @@ class StateAudit:
         if len(names) > MAX_NAMED:
             listed += f" and {len(names) - MAX_NAMED:,} more"
         problem = f"{singular}, and is" if len(names) == 1 else f"{plural}, and are"
-        return f"{listed} {problem} not in the checkpoint. {self._advise_on(names[:MAX_NAMED])}"
+        if len(names) > MAX_NAMED:  # the advice names their owners
+            names = list(dict.fromkeys(re.split(r"[.\[]", name)[0] for name in names))
+        return f"{listed} {problem} not in the checkpoint. {self._advise_on(names)}"
 
     def _advise_on(self, names: list[str], opening: str = "") -> str:
         advice = self._advise(names[0])

@@ -115,7 +115,7 @@ class Resumption:
         if stream is not None and record.latest_batch not in (None, stream.digest_latest()):
             return "its loader gives other batches when it is read again. Give it a random generator of its own"
         if weights != record.weights:
-            return "its model does not load the weights that it has saved"
+            return "its model does not load the weights that it has saved. Check that all ranks update them alike"
         return ""
 
     def finish(self, state: TrainingState, variables: ScriptVariables | None) -> None:

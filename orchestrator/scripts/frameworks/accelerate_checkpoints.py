@@ -39,7 +39,7 @@ class AccelerateCheckpoints(TrainingState):
     with a state of their own, so those are saved here.
     """
 
-    registration = "Pass it to `accelerator.register_for_checkpointing`"
+    registration = "Pass it, or a wrapper with `state_dict`, to `accelerator.register_for_checkpointing`"
 
     def __init__(self, accelerator: Accelerator) -> None:
         self._accelerator = accelerator

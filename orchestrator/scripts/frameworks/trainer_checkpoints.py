@@ -35,7 +35,7 @@ class TrainerCheckpoints(TrainingState):
     """One call of `train` on one rank."""
 
     is_framework = True
-    registration = "Make it part of the model"
+    registration = "Keep it as plain values in a callback's attributes, or make it part of the model"
 
     def __init__(self, trainer: Any, backups: TrainerReplica | None) -> None:
         self._trainer = trainer

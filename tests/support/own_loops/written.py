@@ -92,6 +92,7 @@ def run_script(folder, text, stops=(), ranks=1, between=lambda folder: None, fil
     work = folder / "work"
     work.mkdir(parents=True)
     for name, content in {"train.py": text, **(files or {})}.items():
+        (work / name).parent.mkdir(exist_ok=True)
         (work / name).write_text(dedent(content))
     output = folder / "output"
     for _ in range(len(stops) + 2):
