@@ -172,6 +172,18 @@ def _forget_mlflow_choices():
         os.environ.pop(name, None)
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _forget_ray_authentication():
+    """`ray.init` can export token mode. A later file's forked process would start a head that it cannot talk to."""
+    was_unset = "RAY_AUTH_MODE" not in os.environ
+    yield
+    ray = sys.modules.get("ray")
+    if was_unset and ray is not None and not ray.is_initialized() and os.environ.pop("RAY_AUTH_MODE", None):
+        from tests.support.ray_environment import read_environment_again
+
+        read_environment_again()
+
+
 @pytest.fixture(autouse=True)
 def _detach_from_run():
     """A test that sets up a worker in this process would redirect the MLflow calls of all later tests."""

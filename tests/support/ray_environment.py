@@ -17,12 +17,12 @@ def ray_environment(**variables: str) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as environment:
         for name, value in variables.items():
             environment.setenv(name, value)
-        _is_read_again()
+        read_environment_again()
         yield
-    _is_read_again()
+    read_environment_again()
 
 
-def _is_read_again() -> None:
+def read_environment_again() -> None:
     ray._config.initialize("")
     AuthenticationTokenLoader.instance().reset_cache()
 
