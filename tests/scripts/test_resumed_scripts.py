@@ -1,6 +1,7 @@
 """A resumed script gives the uninterrupted result, or starts again and names the cause."""
 
 import re
+from pathlib import Path
 from typing import NamedTuple
 
 import pytest
@@ -352,3 +353,17 @@ def test_a_generator_that_a_worker_creates_late_is_named(tmp_path):
     first = "if not self.generators: self.generators.append(random.Random(0))"
     setup = AUGMENTED.format(first=first, size=2, options="num_workers=1") + "    data.generators = []"
     assert_restart(compare(tmp_path, write_script(is_declared=True, setup=setup)), "`dataset.generators[0]`")
+
+
+@pytest.mark.parametrize("name", ["balanced.py", "train.py"])
+def test_the_projects_examples_resume_without_an_alarm(tmp_path, name):
+    example = (Path(__file__).parents[2] / "examples/own_loop" / name).read_text()
+    text = (
+        "import sys; sys.argv += ['--epochs=3', '--delay=0', '--cpu']\n"
+        "from tests.support.own_loops.written import count_step, report\n"
+        + example.replace("optimizer.zero_grad()", "optimizer.zero_grad(); count_step()")
+        + "report()"
+    )
+    output = run_script(tmp_path, text, stops=(30,), ranks=2).output
+    assert "training continues after step" in output
+    assert "because" not in output
