@@ -52,6 +52,7 @@ TUTORIALS = (
 
 COVERED_BY = {
     "administration.md": "tests/controller/test_team_policy.py",
+    "architecture.md": "tests/controller/test_controller_e2e.py",
     "nodes.md": "tests/controller/test_nodes.py",
     "memory.md": "tests/cluster/test_memory_shortage.py",
     "autoscaling.md": "tests/cluster/test_autoscaler.py",
