@@ -99,6 +99,11 @@ NOT_PROMISED = (
         r"'choice': \[True\]}} != .*'choice': \['True'\]",
         "It reads a sweep's translation, in which booleans were text. The program still gets --augment=True.",
     ),
+    Difference(
+        r"test_python_snippet\[docs/pages/flower",
+        "No module named 'flwr'",
+        "It needs Flower, which is installed apart from the other packages.",
+    ),
 )
 """Tests that were extracted as public, but rely on internals, on wording, or on a feature's absence."""
 
