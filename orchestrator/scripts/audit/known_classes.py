@@ -24,7 +24,7 @@ REPORTERS = """
     logging loguru tqdm rich mlflow wandb tensorboard tensorboardX torch.utils.tensorboard comet_ml neptune clearml
     swanlab aim matplotlib torch.profiler psutil
 """
-"""What they hold does not return to the script."""
+"""Loggers and progress bars, whose state does not affect training."""
 
 PLUMBING = """
     abc _abc asyncio concurrent contextlib importlib _frozen_importlib _frozen_importlib_external os re selectors signal
