@@ -9,7 +9,7 @@ import os
 import warnings
 from collections.abc import Iterator
 from contextlib import nullcontext
-from functools import cache, partial, wraps
+from functools import cache, wraps
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
@@ -131,12 +131,16 @@ def _defer_hook_errors() -> None:
     register_hook, backward = torch.Tensor.register_post_accumulate_grad_hook, torch.autograd.backward
     errors: list[Exception] = []
 
-    def call(hook: Any, tensor: torch.Tensor) -> None:
-        try:
-            if not errors:
-                hook(tensor)
-        except Exception as error:
-            errors.append(error)
+    def guard(hook: Any) -> Any:
+        def call(tensor: torch.Tensor) -> None:
+            try:
+                if not errors:
+                    hook(tensor)
+            except Exception as error:
+                errors.append(error)
+
+        call.__module__ = getattr(hook, "func", hook).__module__  # a script's audit tells by it whose hook this is
+        return call
 
     @wraps(backward)
     def run_backward(*args: Any, **kwargs: Any) -> None:
@@ -144,7 +148,7 @@ def _defer_hook_errors() -> None:
         if errors:
             raise errors.pop()
 
-    torch.Tensor.register_post_accumulate_grad_hook = lambda tensor, hook: register_hook(tensor, partial(call, hook))
+    torch.Tensor.register_post_accumulate_grad_hook = lambda tensor, hook: register_hook(tensor, guard(hook))
     torch.autograd.backward = run_backward
 
 
