@@ -10,7 +10,7 @@ this module knows what a version means. Other code asks for a change by name:
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
-BEHAVIOR: Final = 6
+BEHAVIOR: Final = 7
 """The version of new runs, and the newest one that this code can read."""
 
 FIRST_BEHAVIOR: Final = 1
@@ -348,3 +348,11 @@ confirms_objectives = _since(6)
 
 allows_rough_mean_norm = _since(6)
 """The aggregator's norm of the mean gradient may be less precise too, where it does not affect a step's size."""
+
+# -- Version 7: train --------------------------------------------------------------------------------------------------
+
+# -- Version 7: federate -----------------------------------------------------------------------------------------------
+
+# -- Version 7: search -------------------------------------------------------------------------------------------------
+
+# -- Version 7: merge --------------------------------------------------------------------------------------------------
