@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from math import isnan, nan
 from operator import sub
 from pathlib import Path
+from statistics import fmean
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 RESULTS = Path(__file__).parent / "results"
@@ -27,6 +28,10 @@ class Figure:
 
     def __sub__(self, other: Figure) -> Figure:
         return self._combine(other, sub)
+
+    def average(self, cases: int) -> Figure:
+        """Return the mean over the cases, which has no value unless there are this many."""
+        return Figure(lambda rows: [fmean(values)] if len(values := self.read(rows)) == cases else [])
 
     def _combine(self, other: Figure, operation: Callable[[float, float], float]) -> Figure:
         def read(rows: Sequence[Row]) -> list[float]:
@@ -53,11 +58,22 @@ def select(column: str, fields: Row | None = None, **more: object) -> Figure:
     return Figure(read)
 
 
+def select_best(column: str) -> Figure:
+    """Return the highest number in a column, as a single case."""
+
+    def read(rows: Sequence[Row]) -> list[float]:
+        numbers = [value for value in select(column).read(rows) if not isnan(value)]
+        return [max(numbers)] if numbers else []
+
+    return Figure(read)
+
+
 class Check(NamedTuple):
     """A limit that the worst case of a figure must keep.
 
     Attributes:
         control: For a claim, a description and the same figure with the feature off, which must miss the limit.
+        is_pooled: The figure reads the rows of all reports together, instead of each report's.
     """
 
     benchmark: str
@@ -66,14 +82,17 @@ class Check(NamedTuple):
     relation: Literal["≥", "≤"]
     limit: float
     control: tuple[str, Figure] | None = None
+    is_pooled: bool = False
 
     def allows(self, value: float) -> bool:
         return value >= self.limit if self.relation == "≥" else value <= self.limit
 
     def find_worst(self, figure: Figure, reports: Iterable[Row]) -> float | None:
         """Return the worst value in the reports; NaN if a run failed, and None if they have none."""
-        own = [report for report in reports if report["benchmark"] == self.benchmark]
-        values = [value for report in own for value in figure.read(report["rows"])]
+        tables = [report["rows"] for report in reports if report["benchmark"] == self.benchmark]
+        if self.is_pooled:
+            tables = [[row for rows in tables for row in rows]]
+        values = [value for rows in tables for value in figure.read(rows)]
         if any(map(isnan, values)):
             return nan
         return (min if self.relation == "≥" else max)(values, default=None)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from benchmarks.checks import Check, Figure, Kind, select
+from benchmarks.checks import Check, Figure, Kind, select, select_best
 
 ACCUMULATED = "DDP, 4 batches of 4"
 ONE_BATCH = "DDP, one batch of 16"
@@ -198,6 +198,14 @@ GOALS = (
           select("error", system="ripieno"), "≤", 1e-5),
     Check("federated_simulation", "DP-SGD: speed over Opacus's ghost clipping",
           divide("step, ms", "system", "Opacus, ghost clipping", "ripieno"), "≥", 1),
+    Check("fedlaw", "`learned_step` over twelve federations: points of accuracy above `fine_tuning`",
+          subtract("accuracy %", "rule", "learned_step", "fine_tuning").average(12), "≥", 0.5, is_pooled=True),
+    Check("fedlaw", "`learned_step` in each federation: points behind the best rule",
+          select_best("accuracy %") - select("accuracy %", rule="learned_step"), "≤", 2),
+    *(Check("fedlaw", f"`learned_step`: test loss at round {mark} over FedAvg's",
+            select(f"ratio at {mark}", rule="learned_step"), "≤", 1.03) for mark in (10, 30, 200)),
+    Check("fedlaw", "`learned_step` on imbalanced data and in regression: test loss over FedAvg's",
+          select("ratio", rule="learned_step"), "≤", 1.03),
     Check("fedlaw", "`fedlaw_checked` with all clients: points above FedAvg with server momentum",
           subtract("accuracy %", "rule", "fedlaw", "fedavg, server momentum", {"clients a round": 20}), "≥", 0),
     Check("fedlaw", "`fedlaw_checked`: points above `server_steps`",

@@ -59,6 +59,7 @@ class Federation:
         self.context = Context(SmallMlp(setting.dataset, seed, setting.batch_norm, setting.metric), seed)
         self.layout = self.context.model({}).layout
         self.weights = self.context.model({}).weights()
+        self.server: Tensors = {}
         self.kept_rounds = 0
         self.tuned_rounds = 0
         self._random = torch.Generator().manual_seed(seed)
@@ -91,7 +92,9 @@ class Federation:
             "updates": [{"id": each, "client": str(each), "samples": len(self._parts[each])} for each in models],
             "proxy": {"split": "validation", "samples": self.setting.proxy, "balanced": False, "simulated": True},
         }
-        outputs, metrics = run_kind("combine", {"weights": self.weights, **updates}, params, self.context)
+        inputs = {"weights": self.weights, "server": self.server, **updates}
+        outputs, metrics = run_kind("combine", inputs, params, self.context)
+        self.server = outputs.get("server", {})
         self.weights = dict(outputs["weights"])
         self.kept_rounds += int(metrics.get("fedlaw_kept", 0))
         self.tuned_rounds += int(metrics.get("fine_tuned", 0))

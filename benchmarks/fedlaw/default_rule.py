@@ -1,4 +1,4 @@
-"""Test loss of FedLAW's default and of `server_steps`, relative to FedAvg's, early and late in training.
+"""Test loss of the rules that use a proxy set, relative to FedAvg's, early and late in training.
 
 The settings vary the proxy set's size, class overlap and balance, regression, wrong labels, BatchNorm and the names
 of the task's metrics. A loss is the mean over the seeds and over the three rounds up to its mark.
@@ -23,7 +23,7 @@ from benchmarks.harness import Report
 from ripieno.trainers import make_deterministic
 
 PART = "default"
-RULES = ("fedavg", "fedlaw", "server_steps")
+RULES = ("learned_step", "fedlaw", "server_steps")
 SEEDS = (1100, 1101, 1102, 1103, 1104)
 """No choice about the rule was made on these seeds."""
 
@@ -55,27 +55,29 @@ SETTINGS = (
 )
 
 
-def compare(quick: bool) -> Report:
-    """Compare the rules in every setting. `quick` takes one seed and only the first mark."""
+def compare(quick: bool, rules: Sequence[str] = RULES) -> Report:
+    """Compare these rules with FedAvg in every setting. `quick` takes one seed and only the first mark."""
     seeds = SEEDS[:1] if quick else SEEDS
     marks = MARKS[:1] if quick else MARKS
     report = Report("fedlaw", {"quick": quick, "part": PART, "seeds": len(seeds)})
     spawn = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(len(os.sched_getaffinity(0)), mp_context=spawn) as processes:
-        measured = list(processes.map(partial(measure_setting, seeds=seeds, marks=marks), SETTINGS))
+        measured = list(processes.map(partial(measure_setting, rules=rules, seeds=seeds, marks=marks), SETTINGS))
     for rows in measured:
         report.rows.extend(rows)
     return report
 
 
-def measure_setting(setting: Setting, seeds: Sequence[int], marks: Sequence[int]) -> list[dict[str, Any]]:
-    """Return a row for each rule but FedAvg."""
+def measure_setting(
+    setting: Setting, rules: Sequence[str], seeds: Sequence[int], marks: Sequence[int]
+) -> list[dict[str, Any]]:
+    """Return a row for each rule."""
     make_deterministic(1)
-    by_rule = {rule: [Federation(setting, {"name": rule}, seed) for seed in seeds] for rule in RULES}
+    by_rule = {rule: [Federation(setting, {"name": rule}, seed) for seed in seeds] for rule in ("fedavg", *rules)}
     federations = [federation for group in by_rule.values() for federation in group]
-    baseline, *others = _measure_losses(federations, marks).view(len(RULES), len(seeds), len(marks))
+    baseline, *others = _measure_losses(federations, marks).view(len(by_rule), len(seeds), len(marks))
     rows = []
-    for rule, losses in zip(RULES[1:], others, strict=True):
+    for rule, losses in zip(rules, others, strict=True):
         ratios = (losses.mean(0) / baseline.mean(0)).tolist()
         rows.append(
             {

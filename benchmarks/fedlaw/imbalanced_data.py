@@ -1,4 +1,4 @@
-"""Test loss of default FedLAW relative to FedAvg's, on rare classes, a long tail and regression.
+"""Test loss of the rules that use a proxy set, relative to FedAvg's, on rare classes, a long tail and regression.
 
 Ten clients train a small MLP on 4,000 synthetic samples, with the defaults of `federate`. The seed changes the data,
 the partition, the client samples and the initial weights. All rules get the same ones.
@@ -6,7 +6,7 @@ the partition, the client samples and the initial weights. All rules get the sam
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random
 from statistics import fmean
@@ -44,6 +44,10 @@ SETTINGS = {
     "α=0.5, 3 clients": Setting(alpha=0.5, taking_part=3),
     "α=0.5, small split": Setting(alpha=0.5, rounds=10, validation=200),
 }
+
+BALANCED = ", balanced: true"
+RULES = ("learned_step", f"learned_step{BALANCED}", "fedlaw", f"fedlaw{BALANCED}", "server_steps", "fine_tuning")
+IN_ALL_SETTINGS = ("learned_step", "fedlaw")
 
 
 @dataclass(frozen=True)
@@ -104,22 +108,18 @@ def measure_loss(data: str, setting: Setting, seed: int, rule: str, balanced: bo
     return federation.run("evaluate", {"weights": federation.weights}, params)[1]["loss"]
 
 
-def compare(quick: bool) -> Report:
-    """Compare the rules in every setting. `quick` takes one seed and two rounds."""
+def compare(quick: bool, rules: Sequence[str] = RULES) -> Report:
+    """Compare these rules with FedAvg. `quick` takes one seed and two rounds."""
     make_deterministic(1)
     seeds = range(1 if quick else 5)
     report = Report("fedlaw", {"quick": quick, "part": PART, "seeds": len(seeds)})
-    others = {
-        "fedlaw, balanced: true": ("fedlaw", True),
-        "server_steps": ("server_steps", False),
-        "fine_tuning": ("fine_tuning", False),
-    }
     for name, whole in SETTINGS.items():
         setting = whole._replace(rounds=2) if quick else whole
-        methods: Mapping[str, tuple[str, bool]] = {"fedlaw": ("fedlaw", False), **(others if name == "IID" else {})}
+        methods = [rule for rule in rules if name == "IID" or rule in IN_ALL_SETTINGS]
         for data in SHARES:
             baseline = [measure_loss(data, setting, seed, "fedavg") for seed in seeds]
-            for method, options in methods.items():
+            for method in methods:
+                options = method.removesuffix(BALANCED), method.endswith(BALANCED)
                 losses = [measure_loss(data, setting, seed, *options) for seed in seeds]
                 ratio = fmean(losses) / fmean(baseline)
                 worst = max(loss / base for loss, base in zip(losses, baseline, strict=True))

@@ -5,8 +5,8 @@ local SGD epochs per round, using the real worker operations. All clients, or fi
 round. The result is the mean over the last rounds. Rules that need a proxy set get the same 200 validation images.
 
 `--part` takes ALPHA-CLIENTS-EPOCHS (`0.1-5-1`) or one rule (`fedawa`); `default` and `imbalanced` run only on request.
-`0.1-5-1:fedlaw+fedavg` measures only these rules, and takes the other rows from the stored result, each with its
-commit.
+`0.1-5-1:fedlaw+fedavg` or `default:fedlaw` measures only these rules, and takes the other rows from the stored result,
+each with its commit.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from __future__ import annotations
 import json
 import multiprocessing
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 from functools import cache
@@ -98,6 +98,7 @@ METHODS: Mapping[str, Method] = {
     "krum": Method({"name": "krum", "keep": 3}),
     "server_steps": Method({"name": "server_steps"}),
     "fine_tuning": Method({"name": "fine_tuning"}),
+    "learned_step": Method({"name": "learned_step"}),
     "fedlaw_paper": Method({"name": "fedlaw_paper"}),
     "fedlaw": Method({"name": "fedlaw"}),
     "fedlaw, guard: false": Method({"name": "fedlaw", "lr": 0.005, "guard": False}),
@@ -171,19 +172,22 @@ def measure(*, quick: bool, part: str = "") -> Report:
     Raises:
         ValueError: The part is unknown.
     """
-    if part == imbalanced_data.PART:
-        return imbalanced_data.compare(quick)
-    if part == default_rule.PART:
-        return default_rule.compare(quick)
+    part, reuses, listed = part.partition(":")
+    methods = [method for method in listed.split("+") if method]
+    for study in (default_rule, imbalanced_data):
+        if part == study.PART:
+            stored = _load_rows(part, methods, study.RULES) if reuses else []
+            report: Report = study.compare(quick, methods if reuses else study.RULES)
+            report.rows.extend(stored)
+            return report
     size = QUICK if quick else WHOLE
     parts = (default_rule.PART, imbalanced_data.PART, *(case.part for case in PLACES), *METHODS)
-    part, reuses, listed = part.partition(":")
     if part not in ("", *parts):
         raise ValueError(f"no part {part!r}: {'; '.join(parts)}")
     cells = [(method, case) for case in PLACES for method in METHODS if part in ("", case.part, method)]
-    methods = [method for method in listed.split("+") if method] if reuses else [*METHODS]
-    rows = _load_rows(part, methods) if reuses else {}
-    rows |= _measure_rows([(method, case) for method, case in cells if method in methods], size)
+    stored = _load_rows(part, methods, METHODS) if reuses else []
+    rows = {(row["rule"], case): row for row in stored for case in PLACES if case.part == part}
+    rows |= _measure_rows([(method, case) for method, case in cells if not reuses or method in methods], size)
     report = Report("fedlaw", {"quick": quick, "part": part, "seeds": size.seeds, "rounds": dict(size.rounds)})
     report.rows.extend(rows[cell] for cell in cells if cell in rows)
     return report
@@ -201,18 +205,14 @@ def _measure_rows(cells: Sequence[Cell], size: Size) -> dict[Cell, dict[str, Any
     return rows
 
 
-def _load_rows(part: str, left_out: Sequence[str]) -> dict[Cell, dict[str, Any]]:
-    """Return a federation's stored rows, each with the commit that measured it. Raises ValueError for unknown names."""
-    cases = {case.part: case for case in PLACES}
-    if part not in cases or set(left_out) - METHODS.keys():
-        raise ValueError(f"write the part as {PLACES[0].part}:RULE+RULE, with rules from: {'; '.join(METHODS)}")
-    stored = json.loads((RESULTS / f"fedlaw_{part}.json").read_text(encoding="utf-8"))
+def _load_rows(part: str, left_out: Sequence[str], known: Collection[str]) -> list[dict[str, Any]]:
+    """Return a part's stored rows, each with the commit that measured it. Raises ValueError for unknown names."""
+    file = RESULTS / f"fedlaw_{part}.json"
+    if not file.is_file() or set(left_out) - set(known):
+        raise ValueError(f"write the part as {PLACES[0].part}:RULE+RULE, with rules from: {'; '.join(known)}")
+    stored = json.loads(file.read_text(encoding="utf-8"))
     rows = [{name: nan if value is None else value for name, value in row.items()} for row in stored["rows"]]
-    return {
-        (str(row["rule"]), cases[part]): {**row, "commit": row.get("commit", stored["commit"])}
-        for row in rows
-        if row["rule"] not in left_out
-    }
+    return [{**row, "commit": row.get("commit", stored["commit"])} for row in rows if row["rule"] not in left_out]
 
 
 def _row(method: str, case: FederationSettings, scores: Sequence[float]) -> dict[str, Any]:

@@ -21,6 +21,7 @@ WITHOUT_LEARNING: Mapping[str, Mapping[str, Any]] = {
     "fedlaw_checked": {"epochs": 0},
     "fedlaw_paper": {"epochs": 0},
     "fine_tuning": {"epochs": 0},
+    "learned_step": {"steps": 0},
     "server_steps": {"steps": 0},
 }
 """Options that reduce a rule that learns on the proxy set to plain averaging."""
@@ -98,8 +99,8 @@ def test_inputs_are_not_modified_and_outputs_are_not_aliased(name: str) -> None:
 
 
 def test_float_buffers_stay_in_the_clients_range_and_integers_are_copied(name: str) -> None:
-    if name == "fedlaw_paper":
-        pytest.skip("the published method takes its buffers from the proxy set")
+    if name in ("fedlaw_paper", "learned_step"):
+        pytest.skip("the rule takes its statistics from the proxy set")
     federation = Federation(rule(name), architecture="batch norm")
     sent, extra_inputs = train_clients(federation, 4)
     outputs, metrics = federation.combine(sent, extra_inputs)

@@ -104,6 +104,7 @@ FEDERATE: Options = {
     "aggregation": [
         "fedavg",
         {"fedlaw": {"fine_tune": True, "learn": "lambda"}},
+        {"learned_step": {"steps": 2, "training_steps": 3}},
         "fine_tuning",
         "fedawa",
         "fedprox",

@@ -30,6 +30,7 @@ from ripieno.trainers.aggregation.feddyn import FedDyn
 from ripieno.trainers.aggregation.fedlaw import FedLaw, FedLawChecked
 from ripieno.trainers.aggregation.fedlaw_paper import FedLawPaper
 from ripieno.trainers.aggregation.fednova import FedNova
+from ripieno.trainers.aggregation.learned_step import LearnedStep
 from ripieno.trainers.aggregation.scaffold import Scaffold
 from ripieno.trainers.aggregation.server_fine_tuning import FineTuning, ServerSteps
 from ripieno.trainers.errors import RuleUnknown
@@ -68,6 +69,7 @@ RULES: Mapping[str, type[Rule]] = Registry(
         "server_steps": ServerSteps,
         "fedlaw_checked": FedLawChecked,
         "fedlaw_paper": FedLawPaper,
+        "learned_step": LearnedStep,
     },
 )
 """Aggregation rules, by their name in a spec."""

@@ -68,12 +68,14 @@ class Cohort:
         updates: One or more finite updates, in work ID order.
         population: Total number of clients.
         state: The server state that the rule returned with `weights`; empty in the first round.
+        has_server_optimizer: `federate.server_optimizer` will treat the change of the model as a gradient.
     """
 
     weights: Tensors
     updates: Sequence[Update]
     population: int
     state: Tensors = field(default_factory=dict)
+    has_server_optimizer: bool = False
 
 
 class AggregationResult(NamedTuple):

@@ -33,9 +33,14 @@ class ProxySamples:
         """Return `count` indices in proportion to the weights, by systematic resampling. Default: enough for all."""
         if self.weights is None:
             return self.indices
-        total = self.weights.sum()
-        count = count or min(round(float(total / self.weights.min())), MAX_REPEATS * len(self.indices))
-        return self.indices[torch.searchsorted(self.weights.cumsum(0), (torch.arange(count) + 0.5) * total / count)]
+        enough = round(float(self.weights.sum() / self.weights.min()))
+        return self.resample(count or min(enough, MAX_REPEATS * len(self.indices)), 0.5)
+
+    def resample(self, count: int, offset: float) -> Tensor:
+        """Return `count` evenly spaced indices, in proportion to any weights. Each `offset` in (0, 1) gives others."""
+        weights = torch.ones(len(self.indices), dtype=torch.float64) if self.weights is None else self.weights
+        positions = torch.searchsorted(weights.cumsum(0), (torch.arange(count) + offset) * weights.sum() / count)
+        return self.indices[positions.clamp_(max=len(self.indices) - 1)]
 
     def split(self, parts: int) -> list[ProxySamples]:
         """Deal the samples into at most `parts` disjoint, stratified parts, each in the order of the whole."""

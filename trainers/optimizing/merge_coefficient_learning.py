@@ -6,7 +6,7 @@ coefficient's gradient by dot products with g. The m models never enter the auto
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 from math import inf, isfinite
@@ -60,6 +60,7 @@ class CoefficientSettings:
     Attributes:
         weight_decay: Decoupled decay of every coefficient toward 0.
         evaluate_every: With BEST, steps between evaluations. The last step is always evaluated.
+        decay_steps: If set, the learning rate falls linearly to 0 over this many steps.
     """
 
     lr: float = 0.02
@@ -67,6 +68,7 @@ class CoefficientSettings:
     weight_decay: float = 0.0
     keep: Keep = Keep.LAST
     evaluate_every: int = 1
+    decay_steps: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,32 +101,44 @@ def learn_coefficients(
     Source: Li et al. 2023, arXiv:2302.10911, which keeps m models in the autograd graph; the closed form is ours.
     """
     first = combination.start()
-    parameter = nn.Parameter(first.clone())
-    adamw = {"lr": settings.lr, "betas": settings.betas, "weight_decay": settings.weight_decay, "foreach": False}
-    optimizer = make_optimizer({"name": "adamw", **adamw}, [parameter])
     before = objective.score(combination.combine(first))
     kept, after = first, before if isfinite(before) else inf
-    steps, evaluations = 0, 0
-    for batch in batches:
+    scalars, steps, evaluations = first, 0, 0
+    for learned in iter_coefficients(combination, objective, batches, settings):
+        if learned is None:
+            return LearnedCoefficients(kept, before, after, kept is not first, steps)
+        scalars, steps = learned, steps + 1
+        if settings.keep is Keep.BEST and steps % settings.evaluate_every == 0:
+            kept, after = _select_better(combination, objective, scalars, kept, after)
+            evaluations = steps
+    if evaluations != steps:
+        kept, after = _select_better(combination, objective, scalars, kept, after)
+    return LearnedCoefficients(kept, before, after, kept is not first, steps)
+
+
+def iter_coefficients(
+    combination: Combination, objective: Objective[Batch], batches: Iterable[Batch], settings: CoefficientSettings
+) -> Iterator[Tensor | None]:
+    """Yield the coefficients after each projected AdamW step. A non-finite loss or gradient yields None, and ends."""
+    parameter = nn.Parameter(combination.start().clone())
+    adamw = {"lr": settings.lr, "betas": settings.betas, "weight_decay": settings.weight_decay, "foreach": False}
+    optimizer = make_optimizer({"name": "adamw", **adamw}, [parameter])
+    for step, batch in enumerate(batches):
         scalars = parameter.detach()
         loss, gradient = objective.loss_and_gradient(combination.combine(scalars), batch)
         parameter.grad = combination.backpropagate(scalars, gradient)
         if not isfinite(loss) or not bool(parameter.grad.isfinite().all()):
-            return LearnedCoefficients(kept, before, after, kept is not first, steps)
+            yield None
+            return
+        if settings.decay_steps:
+            optimizer.param_groups[0]["lr"] = settings.lr * (1 - step / settings.decay_steps)
         step_once(optimizer)
         parameter.data = combination.project(parameter.detach())
-        steps += 1
-        if settings.keep is Keep.BEST and steps % settings.evaluate_every == 0:
-            kept, after = _select_better(combination, objective, parameter, kept, after)
-            evaluations = steps
-    if evaluations != steps:
-        kept, after = _select_better(combination, objective, parameter, kept, after)
-    return LearnedCoefficients(kept, before, after, kept is not first, steps)
+        yield parameter.detach().clone()
 
 
 def _select_better(
-    combination: Combination, objective: Objective[Batch], parameter: nn.Parameter, kept: Tensor, after: float
+    combination: Combination, objective: Objective[Batch], scalars: Tensor, kept: Tensor, after: float
 ) -> tuple[Tensor, float]:
-    scalars = parameter.detach().clone()
     score = objective.score(combination.combine(scalars))
     return (scalars, score) if score < after else (kept, after)

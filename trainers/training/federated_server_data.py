@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
-from math import isfinite, nan, sqrt
+from math import ceil, isfinite, nan, sqrt
 from typing import Any, NamedTuple, TypeGuard
 
 import torch
@@ -13,6 +13,7 @@ from torch import Tensor
 
 from ripieno._shared import behaviors
 from ripieno.trainers.data.proxy_sampling import ProxySamples
+from ripieno.trainers.models.batch_norm_statistics import find_batch_norms, update_batch_norm
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.losses import compute_loss, compute_mean_loss
@@ -26,6 +27,8 @@ from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import BUFFER, PARAMETERS
 
 FOLDS = 10
+RUNNING_STATISTICS = (".running_mean", ".running_var")
+GOLDEN_RATIO = (1 + sqrt(5)) / 2  # its multiples spread evenly modulo 1
 
 
 class ProxyScore(NamedTuple):
@@ -64,6 +67,7 @@ class Proxy:
         samples: The size of the subset.
         fixed_tensors: Entries for frozen parameters, used if the weights passed in have none.
         part: If set, these samples are used instead of the whole subset.
+        uses_batch_statistics: Where BatchNorm layers train, they normalize by each batch, also in evaluation.
     """
 
     context: Context
@@ -74,11 +78,11 @@ class Proxy:
     balanced: bool = True
     simulated: bool = False
     part: ProxySamples | None = None
+    uses_batch_statistics: bool = False
 
     def loss_and_gradient(self, weights: Tensors, batch: Any) -> tuple[float, Tensor]:
         """Return the loss and the flat gradient [P], in eval mode so that buffers do not change."""
-        model = self._load_model(weights)
-        model.module.eval()
+        model = self._load_for_evaluation(weights)
         with self.context.randomness():
             loss, weight = compute_loss(self.context.task, model.module, batch)
             if weight:
@@ -114,6 +118,23 @@ class Proxy:
         data, epochs = self._make_loader(batch_size, epochs)
         return (batch for epoch in range(epochs) for _, batch in data.epoch(epoch))
 
+    def iter_stratified_batches(self, batch_size: int, count: int) -> Iterator[Any]:
+        """Yield batches that each span the samples evenly. They hold all samples once, if those fit and weigh alike."""
+        size = min(max(batch_size, 2), len(self.drawn.indices))
+        for number in range(count):
+            yield self.context.batch(self.split, self.drawn.resample(size, (0.5 + number * GOLDEN_RATIO) % 1))
+
+    def estimate_statistics(self, weights: Tensors, batch_size: int) -> Tensors:
+        """Return the weights with the running statistics of these samples in each BatchNorm layer that trains."""
+        model = self._load_model(weights)
+        if not (layers := [layer for layer in find_batch_norms(model.module) if layer.training]):
+            return weights
+        batches = self.iter_stratified_batches(batch_size, ceil(len(self._mix(self.drawn)) / batch_size))
+        with self.context.randomness():
+            update_batch_norm(model.module, self.context.task, batches, layers)
+        statistics = {name: tensor for name, tensor in model.buffers() if name.endswith(RUNNING_STATISTICS)}
+        return {**weights, **{name: tensor.to("cpu", copy=True) for name, tensor in statistics.items()}}
+
     def trained(self, weights: Tensors, batch_size: int, plan: TrainingPlan) -> Tensors:
         """Return the weights after fine-tuning on the proxy dataset in train mode; NaN if it diverges."""
         model = self._load_model(weights)
@@ -145,6 +166,14 @@ class Proxy:
         return self.part or self.context.draw_proxy(self.split, self.samples, self.balanced, self.simulated)
 
     @property
+    def changes_class_shares(self) -> bool:
+        """True if all classes count equally, although the split is imbalanced."""
+        if not self.balanced:
+            return False
+        matched = replace(self, balanced=False).drawn
+        return matched.weights is not None and matched.majority < 1
+
+    @property
     def behavior(self) -> int:
         return self.context.task._compute.behavior
 
@@ -152,7 +181,9 @@ class Proxy:
         """Return the mean loss of each group of sample indices."""
         if behaviors.checks_fedlaw_by_loss(self.behavior):  # a loss that calls squeeze() fails on one sample
             groups = [group.repeat(2) if len(group) == 1 else group for group in groups]
-        module = self._load_model(weights).module.eval()
+        if self.uses_batch_statistics:
+            groups = [self._avoid_single_sample(group) for group in groups]
+        module = self._load_for_evaluation(weights).module
         with self.context.evaluation_mode():
             batches = (self.context.batches(self.split, group) for group in groups)
             return [compute_mean_loss(self.context.task, module, group) for group in batches]
@@ -167,6 +198,19 @@ class Proxy:
         size = len(self.drawn.indices)
         loader = SubsetLoader(self.context, self.split, self.drawn.repeat(epochs * size), min(batch_size, size))
         return loader, epochs if self.drawn.weights is None else min(epochs, 1)
+
+    def _avoid_single_sample(self, indices: Tensor) -> Tensor:
+        """Leave out the last sample if it would be alone in its batch, on which BatchNorm cannot train."""
+        return indices[:-1] if len(indices) > 1 and len(indices) % self.context.evaluation_batch == 1 else indices
+
+    def _load_for_evaluation(self, weights: Tensors) -> FlatModel:
+        model = self._load_model(weights)
+        norms = find_batch_norms(model.module) if self.uses_batch_statistics else []
+        layers = [layer for layer in norms if layer.training]
+        model.module.eval()
+        for layer in layers:
+            layer.train()
+        return model
 
     def _load_model(self, weights: Tensors) -> FlatModel:
         model = self.context.model(self.arguments)

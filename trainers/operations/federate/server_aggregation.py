@@ -117,8 +117,9 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
         scaled = updates if request.scale == 1 else [_scale_update(update, request.scale) for update in updates]
         options = msgspec.structs.asdict(request.proxy)
         proxy = Proxy(context, request.model, fixed_tensors=select_frozen(weights), **options)
+        cohort = Cohort(weights, scaled, request.population, _select_rule_state(server), request.optimizer is not None)
         with context.randomness():  # also seeds random augmentation of the proxy samples
-            combined = rule.combine(Cohort(weights, scaled, request.population, _select_rule_state(server)), proxy)
+            combined = rule.combine(cohort, proxy)
             if rule.uses_proxy and not proxy.balanced:
                 lacking = {f"proxy_lacks.{label}": 1.0 for label in proxy.drawn.missing[:20]}
                 combined = combined._replace(metrics={**combined.metrics, **lacking})

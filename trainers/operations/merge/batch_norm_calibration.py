@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import msgspec
-import torch
-from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
+from torch import Tensor
 
 from ripieno.trainers.data.client_partition import Natural
 from ripieno.trainers.hooks.sparsity_masks import mask_merge
 from ripieno.trainers.merging.source_model_interface import InMemory
+from ripieno.trainers.models.batch_norm_statistics import find_batch_norms, update_batch_norm
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.rng_seeding import derive_seed
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.epoch_batches import get_block
 from ripieno.trainers.training.worker_context import Context
@@ -62,31 +60,3 @@ def finalize_merge(
     with context.randomness():
         update_batch_norm(model.module, context.task, (context.batch(Split.TRAIN, block) for block in indices))
     return {**weights, **{name: buffer.clone() for name, buffer in model.buffers()}}
-
-
-def find_batch_norms(module: nn.Module) -> list[_BatchNorm]:
-    """Return the BatchNorm layers that track running statistics."""
-    layers = (layer for layer in module.modules() if isinstance(layer, _BatchNorm))
-    return [layer for layer in layers if layer.track_running_stats and layer.running_mean is not None]
-
-
-def update_batch_norm(module: nn.Module, task: Task, batches: Iterable[Any]) -> None:
-    """Set the running means and variances to their averages over these batches.
-
-    Runs the task's loss with all other layers in eval mode, and leaves the module in eval mode.
-
-    Source: Izmailov et al. 2018, arXiv:1803.05407.
-    """
-    layers = find_batch_norms(module)
-    momenta = [layer.momentum for layer in layers]
-    module.eval()
-    for layer in layers:
-        layer.reset_running_stats()
-        layer.momentum = None  # cumulative average over all batches
-        layer.train()
-    with torch.no_grad():
-        for batch in batches:
-            task.loss(module, batch)
-    for layer, momentum in zip(layers, momenta, strict=True):
-        layer.momentum = momentum
-    module.eval()
