@@ -22,11 +22,16 @@ from ripieno.orchestrator.runtime.verb.check_initial_weights import check_start
 from ripieno.orchestrator.runtime.verb.check_optimizer import check_scheduler, find_invalid_option, find_optimizer_error
 from ripieno.orchestrator.runtime.verb.verb_interface import StageDryRun, get_distributed_trainer
 from ripieno.orchestrator.search.autohas.autohas_warnings import warn_of_short_trainings, warn_of_unused_autohas_options
-from ripieno.orchestrator.search.autohas.weight_sharing_checks import check_sliceable
+from ripieno.orchestrator.search.autohas.weight_sharing_checks import check_sliceable, check_supernet_start
 from ripieno.orchestrator.search.constraint_validation import apply_constraints, warn_of_unknown_choices
 from ripieno.orchestrator.search.earlier_search import build_scope, count_trials, resolve_earlier_search
 from ripieno.orchestrator.search.federated.spec_validation import check_federated_search, plan_federated_dry_run
-from ripieno.orchestrator.search.spec_validation import is_valid_value, uses_supernet, validate_sampling
+from ripieno.orchestrator.search.spec_validation import (
+    is_valid_value,
+    uses_supernet,
+    validate_sampling,
+    validate_search,
+)
 from ripieno.orchestrator.search.trial_settings_and_results import get_trial_defaults
 from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.top_level_schema import Spec
@@ -93,8 +98,10 @@ def check_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
     if spec.federate is not None:
         yield from check_federated_search(spec, context)
     yield from check_earlier_search(spec, search)
-    if search.start is not None:
+    if search.start is not None and search.autohas is None:
         yield from check_start(spec, search.start, context)
+    elif search.start is not None and not any(validate_search(spec)):
+        yield from check_supernet_start(spec, search.start, context)
 
 
 def _check_weight_sharing(spec: Spec, search: Search, space: Space, task: Task) -> Iterator[Violation]:

@@ -8,7 +8,7 @@ from math import ceil
 from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
-from ripieno.orchestrator.engine.spaces.architecture_parameters import MODEL
+from ripieno.orchestrator.engine.spaces.architecture_parameters import MODEL, is_size
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Float, Int, Option, Parameter, Space
 from ripieno.orchestrator.engine.spaces.space_discretization import Category, discretize
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space, walk_parameters
@@ -58,7 +58,7 @@ def validate_search(spec: Spec) -> Iterator[Violation]:
     if search.autohas is not None:
         yield from validate_autohas(search, search.autohas)
     if search.start is not None:
-        yield from _validate_start(search, space)
+        yield from _validate_start(spec, space)
     if search.method.name == "pbt":
         yield from _validate_pbt(search, space)
     if search.folds is not None:
@@ -229,14 +229,17 @@ def _validate_budgets(search: Search) -> Iterator[Violation]:
         yield reject(("search", "confirm", "top"), why, ("search", "trials"))
 
 
-def _validate_start(search: Search, space: Space) -> Iterator[Violation]:
+def _validate_start(spec: Spec, space: Space) -> Iterator[Violation]:
     """Check that `search.start` fits every trial."""
-    if search.autohas is not None:
+    if continues_supernet(spec):
+        return
+    if spec.search is not None and spec.search.autohas is not None:
         why = (
-            "is not supported by autohas, whose candidates start from fresh weights. Remove search.start, or set "
-            "search.method to asha."
+            "is not supported by autohas with short runs or `retrain`, which start from fresh weights. Set "
+            "search.method.autohas.retrain to false, remove search.start, or set search.method to asha."
         )
         yield reject(("search", "start"), why, ("search", "method"))
+        return
     for path, parameter in walk_parameters(space):
         if parameter.name.startswith("model."):
             why = (
@@ -308,8 +311,8 @@ def _is_number(option: Option) -> bool:
 def validate_autohas(search: Search, options: AutohasOptions) -> Iterator[Violation]:
     if search.confirm is None:
         why = (
-            "is null, but autohas produces a model only by retraining. Remove search.confirm to use its default, or "
-            "set it to a value such as {top: 3, seeds: 2}."
+            "is null, but autohas produces a model only by training its finalists. Remove search.confirm to use its "
+            "default, or set it to a value such as {top: 3, seeds: 2}."
         )
         yield reject(("search", "confirm"), why, ("search", "method"))
     limit = "`trainings`" if search.has_supernet else "`trainings` (with a supernet) or `updates` (without one)"
@@ -335,6 +338,12 @@ def validate_autohas(search: Search, options: AutohasOptions) -> Iterator[Violat
             "applies only to a supernet (one network whose weights all candidates share). Remove this key, or set "
             "search.method.autohas.weights to `supernet`.",
         )
+    if options.retrain is False:
+        why = (
+            f"is false, but `weights: {options.weights}` has no supernet to continue from. Remove this key, or set "
+            "search.method.autohas.weights to `supernet`."
+        )
+        yield reject((*AUTOHAS, "retrain"), why, (*AUTOHAS, "weights"))
     yield from _validate_quorum(search, options)
     yield from _validate_groups(search, options)
 
@@ -344,10 +353,26 @@ def uses_supernet(spec: Spec) -> bool:
     search = spec.search
     if search is None or (options := search.autohas) is None:
         return False
-    has_options = bool(options.model_dump(exclude_defaults=True, exclude={"cost"}))
+    has_options = bool(options.model_dump(exclude_defaults=True, exclude={"cost", "retrain"}))
     if search.has_supernet or has_options or not behaviors.defaults_to_supernet(spec.behavior):
         return search.has_supernet
     return not any(_validate_supernet(search, options, discretize(read_space(search.space)[0], options.values)))
+
+
+def continues_supernet(spec: Spec) -> bool:
+    """Return True if a search's finalists continue the training of its supernet.
+
+    Weights that were shared among layer types are a worse start than new ones, so by default they are only a last
+    resort. Weights that were shared among sizes are a better start.
+    """
+    search = spec.search
+    if search is None or (options := search.autohas) is None or not uses_supernet(spec):
+        return False
+    if options.retrain is not None or not behaviors.finishes_from_supernet(spec.behavior):
+        return options.retrain is False
+    decisions = discretize(read_space(search.space)[0], options.values)
+    choices = (decision for decision in decisions if decision.name.startswith(MODEL) and len(decision.options) > 1)
+    return options.trainings == 1 or search.start is not None or all(map(is_size, choices))
 
 
 def _validate_supernet(search: Search, options: AutohasOptions, decisions: tuple[Category, ...]) -> Iterator[Violation]:

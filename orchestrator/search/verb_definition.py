@@ -296,7 +296,8 @@ def _describe(spec: Spec) -> Pairs:
     )
     if search.folds and confirm:
         confirm_note = "the best configuration, trained on the whole training split"
-    start = [("start", f"every trial from {search.start}")] if search.start is not None else []
+    started = "the shared weights" if search.autohas else "every trial"
+    start = [("start", f"{started} from {search.start}")] if search.start is not None else []
     split = f"{search.folds}-fold cross-validation" if search.folds else "validation"
     criterion = f"{'highest' if search.direction == 'max' else 'lowest'} {split} {search.metric}"
     return [

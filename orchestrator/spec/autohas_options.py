@@ -43,12 +43,13 @@ class Cost(Section):
         description="if true, `parameters`, `flops` and `latency_s` are upper limits. A model below them is not "
         "penalized, and the chosen model never exceeds them",
     )
-    min_share: float = Field(
-        default=0.0,
+    min_share: float | None = Field(
+        default=None,
         ge=0,
         lt=1,
-        description="with `limit`, the share of each limit that the chosen model must use, such as 0.8. Smaller models "
-        "are penalized too. Shared weights favor small models, which can leave much of a limit unused",
+        description="with `limit`, the share of each limit that the chosen model must use, because shared weights "
+        "favor small models. Default: 0.8 of the tightest limit if the space has such models, but 0 with short runs or "
+        "`retrain: true`",
     )
 
     @property
@@ -59,15 +60,22 @@ class Cost(Section):
 
 
 class AutohasOptions(Section):
-    """Rewards of sampled configurations train a policy, whose best are retrained from scratch."""
+    """Rewards of sampled configurations train a policy, whose favorites are then trained in full."""
 
     trainings: float | None = Field(
         default=None,
-        gt=1,
+        ge=1,
         le=1e6,
         description="total compute budget of a supernet (weight-sharing) search. For example, 10 costs as much as "
-        "training one model 10 times, including the final retraining (search.confirm). Default: the cost of one "
-        "training (at least 8,000 steps), plus the final retraining",
+        "training one model 10 times, including the training of the finalists (search.confirm). With 1, the "
+        "search is the first part of a single training. Default: the cost of one training (at least 8,000 steps), "
+        "plus the training of the finalists",
+    )
+    retrain: bool | None = Field(
+        default=None,
+        description="if true, the best configurations are trained from scratch, and a cost limit only penalizes "
+        "samples. If false, they continue from the supernet's weights, optimizer state and learning rate schedule. By "
+        "default, they continue if a supernet search chooses only sizes, or has `trainings: 1` or search.start",
     )
     updates: int = Field(
         default=100,
@@ -120,9 +128,9 @@ class AutohasOptions(Section):
         description="which weights a sampled configuration is scored with. `supernet` trains one network whose weights "
         "all configurations share. `fresh` briefly trains each configuration from scratch. `kept` briefly trains each "
         "from shared weights. `young` is like `kept`, but resets the shared weights periodically. `auto` picks "
-        "`supernet` if you set a budget (`trainings`, search.budget_steps or search.budget_gpu_s), or if a supernet "
-        "supports search.space and you change no AutoHAS option except `cost`. Otherwise, `auto` picks `kept` for a "
-        "pure architecture search, and `fresh` for any other",
+        "`supernet` if you set a budget (`trainings`, search.budget_steps or search.budget_gpu_s) or `retrain: "
+        "false`, or if a supernet supports search.space and you change no AutoHAS option except `cost` and `retrain`. "
+        "Otherwise, `auto` picks `kept` for a pure architecture search, and `fresh` for any other",
     )
     renew: int = Field(
         default=5,

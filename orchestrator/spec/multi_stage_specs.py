@@ -109,10 +109,10 @@ def _fill_merge_sources(section: VerbSection, before: Spec, run: str) -> Mapping
     if before.search is None:
         return {"sources": [f"run:{run}"]}
     sources = [f"search:{run}/top:{min(BEST_TRIALS, count_kept_models(before.search))}"]
-    if before.search.start is None:
+    if before.search.start is None or before.search.autohas is not None:  # its finalists differ in architecture
         return {"sources": sources}
     # the confirmed model is fully trained, whereas trials may have been pruned
-    if before.search.confirm is not None and before.search.autohas is None:
+    if before.search.confirm is not None:
         sources.insert(0, f"run:{run}")
     return {"sources": sources, **({} if section.base is not None else {"base": f"start:{run}"})}
 

@@ -232,7 +232,8 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
         default=None,
         min_length=1,
         description="weights that every trial starts from. Give run:RUN, mlflow:ID, a .safetensors or .pt file, a "
-        "folder of shards or a DeepSpeed checkpoint. Default: newly initialized weights",
+        "folder of shards or a DeepSpeed checkpoint. For AutoHAS, they are those of the largest architecture. Default: "
+        "newly initialized weights",
     )
     start_from: str | None = Field(
         default=None,
@@ -402,7 +403,8 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
         """True if the options of AutoHAS ask for one supernet, instead of short runs of each candidate."""
         if (options := self.autohas) is None:
             return False
-        return options.weights == "supernet" or (options.weights == "auto" and self.has_autohas_budget)
+        needs_supernet = self.has_autohas_budget or options.retrain is False
+        return options.weights == "supernet" or (options.weights == "auto" and needs_supernet)
 
     @property
     def has_autohas_budget(self) -> bool:

@@ -355,4 +355,13 @@ allows_rough_mean_norm = _since(6)
 
 # -- Version 7: search -------------------------------------------------------------------------------------------------
 
+finishes_from_supernet = _since(7)
+"""By default, the finalists of a supernet search over sizes continue the shared training."""
+
+samples_near_cost_limit = _since(7)
+"""Without `retrain: true`, a supernet search samples only architectures near its cost limit."""
+
+reuses_built_subnets = _since(7)
+"""A worker keeps the modules of a supernet's recent architectures, instead of calling `Task.model` for each step."""
+
 # -- Version 7: merge --------------------------------------------------------------------------------------------------

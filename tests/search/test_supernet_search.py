@@ -252,10 +252,9 @@ def test_a_layer_that_the_supernet_lacks_stays_untrained_with_a_warning():
         return nn.Sequential(*(nn.Linear(2, 2) for _ in range(arguments["depth"])))
 
     supernet = Supernet(build, [{"depth": 1}])
-    supernet.select({"depth": 2})
     with pytest.warns(UserWarning, match=r"1\.(weight|bias)"):
-        model = supernet.bind()
-    assert [layer.weight.requires_grad for layer in model] == [True, False]
+        supernet.select({"depth": 2})
+    assert [layer.weight.requires_grad for layer in supernet.bind()] == [True, False]
 
 
 def test_a_scripted_model_trains_the_shared_weights():

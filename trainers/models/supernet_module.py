@@ -6,9 +6,10 @@ Each architecture is built by `Task.model`, and its parameters are replaced by s
 
 from __future__ import annotations
 
+import json
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -16,8 +17,47 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from ripieno._shared import behaviors
 from ripieno.trainers.models.packed_weights import Packing
-from ripieno.trainers.models.supernet_weight_slicing import Share
+from ripieno.trainers.models.supernet_weight_slicing import Region, Share
 from ripieno.trainers.rng_seeding import seed_shared_rngs
+
+MAX_SUBNETS = 128  # built architectures that a supernet keeps; building a small model takes longer than its step
+MAX_OWN_BYTES = 256 << 20  # of their frozen parameters and buffers
+
+_Slot: TypeAlias = tuple[nn.Module, str]
+
+
+class SharedPart(NamedTuple):
+    """The elements of the shared parameter `name` that form an architecture's parameter of this `shape`.
+
+    Attributes:
+        region: None for all elements.
+        unpacked: The shape to which `region` refers, if the shared parameter is a packed weight.
+    """
+
+    name: str
+    region: Region | None
+    unpacked: tuple[int, ...] | None
+    shape: tuple[int, ...]
+
+    def read(self, whole: Tensor) -> Tensor:
+        """Return this part of the shared parameter, or of another tensor of its shape."""
+        if self.region is None:
+            return whole
+        return whole.reshape(self.unpacked)[self.region].reshape(self.shape) if self.unpacked else whole[self.region]
+
+    def write(self, whole: Tensor, part: Tensor) -> None:
+        """Overwrite this part of a contiguous tensor."""
+        target = whole if self.region is None else whole.view(self.unpacked or whole.shape)[self.region]
+        target.copy_(part.reshape(target.shape))
+
+
+class _Subnet(NamedTuple):
+    """A built architecture, with the source of each trainable parameter and the initial value of each buffer."""
+
+    model: nn.Module
+    parameters: list[tuple[SharedPart | Tensor, list[_Slot]]]
+    buffers: list[tuple[nn.Module, str, Tensor]]
+    size_bytes: int
 
 
 class _Use(NamedTuple):
@@ -49,7 +89,8 @@ class Supernet(nn.Module):
         super().__init__()
         self._behavior = behavior
         self._build, self._largest, self._seed = build, covering[-1], torch.initial_seed()
-        self._selected: list[tuple[nn.Module, list[_Use]]] = []  # in a list, so that it is not a submodule
+        self._subnets: dict[str, _Subnet] = {}  # by their arguments, the selected one last
+        self._shared: dict[str, nn.Parameter] = {}
         self._names: dict[str, str] = {}  # sharing key -> name of the shared parameter
         self._shapes: dict[str, tuple[int, ...]] = {}  # sharing key -> its unpacked shape
         self.known_costs: dict[str, dict[str, float]] = {}  # parameter and FLOP counts, by architecture
@@ -66,53 +107,68 @@ class Supernet(nn.Module):
             self._register(name, nn.Parameter(tensor.reshape(packings[name].pack(tensor.shape))))
 
     def select(self, arguments: Mapping[str, Any]) -> None:
-        """Make this architecture the one that `bind` returns. Cost: builds the model."""
-        with seed_shared_rngs(self._seed, torch.device("cpu")):
-            model = self._build(arguments)
-        uses = list(_list_uses(model, self._behavior))
-        for use in uses:
-            if not isinstance(use.owner, torch.jit.ScriptModule):  # where None would remove the parameter
-                use.owner._parameters[use.name.rpartition(".")[2]] = None
-        for norm in (child for child in model.modules() if isinstance(child, _BatchNorm)):
-            norm.track_running_stats, norm.running_mean, norm.running_var = False, None, None
-            norm.register_forward_pre_hook(_allow_single_value)
-        device = next(self.parameters()).device
-        self._selected[:] = [(model if device.type == "cpu" else model.to(device), uses)]
+        """Make this architecture the one that `bind` returns. Cost: builds the model, unless it is a recent one."""
+        key = json.dumps(arguments, sort_keys=True)
+        if not behaviors.reuses_built_subnets(self._behavior):
+            self._subnets.clear()
+        subnet = self._subnets.pop(key) if key in self._subnets else self._build_subnet(arguments)
+        self._subnets[key] = subnet
+        for owner, name, initial in subnet.buffers:  # a result must not depend on this worker's earlier steps
+            owner._buffers[name] = initial.clone()
+        while len(self._subnets) > 1 and (
+            len(self._subnets) > MAX_SUBNETS or sum(one.size_bytes for one in self._subnets.values()) > MAX_OWN_BYTES
+        ):
+            del self._subnets[next(iter(self._subnets))]
 
     def bind(self, copy: bool = False) -> nn.Module:
         """Return the selected architecture, by default the largest, with the current shared weights.
 
         With `copy`, it gets parameters of its own, and training it leaves the shared weights unchanged.
         """
-        if not self._selected:
+        if not self._subnets:
             self.select(self._largest)
-        model, uses = self._selected[0]
-        slices: dict[int, Any] = {}  # by the original parameter, which may be tied
-        for use in uses:
-            if id(use.parameter) not in slices:
-                part = self._slice(use)
-                slices[id(use.parameter)] = nn.Parameter(part.detach().clone()) if copy else part
-            use.owner._parameters[use.name.rpartition(".")[2]] = slices[id(use.parameter)]
-        return model if model.training == self.training else model.train(self.training)
+        subnet = next(reversed(self._subnets.values()))
+        for source, slots in subnet.parameters:
+            tensor = source.read(self._shared[source.name]) if isinstance(source, SharedPart) else source
+            bound: Any = nn.Parameter(tensor.detach().clone()) if copy else tensor
+            for owner, name in slots:
+                owner._parameters[name] = bound
+        return subnet.model if subnet.model.training == self.training else subnet.model.train(self.training)
 
-    def _slice(self, use: _Use) -> Tensor:
-        share = use.share
-        shape = use.parameter.shape
-        key = share.find_key(self._shapes)
-        if key in self._names and all(map(int.__le__, share.shape, full := self._shapes[key])):
-            whole = self.get_parameter(self._names[key])
-            if share.shape == full:
-                return whole
-            unpacked = whole.reshape(full) if share.packing.blocks else whole
-            part = unpacked[share.locate(share.shape, full)]
-            return part.reshape(shape) if share.packing.blocks else part
-        warnings.warn(
-            f"some architectures in search.space will score too low: their parameter {use.name} of shape {list(shape)} "
-            "is missing from the shared weights (supernet) and stays untrained. Give alternative layers different "
-            "attribute names, or set search.method.autohas.weights to `kept` to train each candidate briefly",
-            stacklevel=1,
-        )
-        return use.parameter.detach().to(next(self.parameters()).device)
+    def locate(self, model: nn.Module) -> dict[int, SharedPart]:
+        """Return the parts of the shared weights that an architecture uses, by the `id` of its parameters."""
+        return self._locate(list(_list_uses(model, self._behavior)))
+
+    def _locate(self, uses: Sequence[_Use]) -> dict[int, SharedPart]:
+        parts = {}
+        for use in {id(use.parameter): use for use in reversed(uses)}.values():  # a tied one goes by its first name
+            share, key = use.share, use.share.find_key(self._shapes)
+            if key in self._names and all(map(int.__le__, share.shape, full := self._shapes[key])):
+                region = None if share.shape == full else share.locate(share.shape, full)
+                unpacked = full if share.packing.blocks else None
+                parts[id(use.parameter)] = SharedPart(self._names[key], region, unpacked, tuple(use.parameter.shape))
+        return parts
+
+    def _build_subnet(self, arguments: Mapping[str, Any]) -> _Subnet:
+        with seed_shared_rngs(self._seed, torch.device("cpu")):
+            model = self._build(arguments)
+        uses, device = list(_list_uses(model, self._behavior)), next(self.parameters()).device
+        parts = self._locate(uses)
+        parameters: dict[int, tuple[SharedPart | Tensor, list[_Slot]]] = {}
+        for use in uses:
+            if (key := id(use.parameter)) not in parameters:
+                parameters[key] = parts[key] if key in parts else _keep_untrained(use, device), []
+            parameters[key][1].append((use.owner, leaf := use.name.rpartition(".")[2]))
+            if not isinstance(use.owner, torch.jit.ScriptModule):  # where None would remove the parameter
+                use.owner._parameters[leaf] = None
+        for norm in (child for child in model.modules() if isinstance(child, _BatchNorm)):
+            norm.track_running_stats, norm.running_mean, norm.running_var = False, None, None
+            norm.register_forward_pre_hook(_allow_single_value)
+        model = model if device.type == "cpu" else model.to(device)
+        owners = (child for child in model.modules() if not isinstance(child, _BatchNorm))
+        buffers = [(owner, name, b) for owner in owners for name, b in owner._buffers.items() if b is not None]
+        size_bytes = sum(tensor.nbytes for tensor in (*model.parameters(), *model.buffers(), *model.buffers()))
+        return _Subnet(model, list(parameters.values()), buffers, size_bytes)
 
     def _register(self, name: str, parameter: nn.Parameter) -> None:
         """Register a parameter under a dotted name, so that the patterns of parameter groups match it."""
@@ -120,7 +176,18 @@ class Supernet(nn.Module):
         owner: nn.Module = self
         for part in path:
             owner = owner._modules.get(part) or owner._modules.setdefault(part, nn.Module()) or owner
-        owner._parameters[leaf] = parameter
+        owner._parameters[leaf] = self._shared[name] = parameter
+
+
+def _keep_untrained(use: _Use, device: torch.device) -> Tensor:
+    warnings.warn(
+        f"some architectures in search.space will score too low: their parameter {use.name} of shape "
+        f"{list(use.parameter.shape)} is missing from the shared weights (supernet) and stays untrained. Give "
+        "alternative layers different attribute names, or set search.method.autohas.weights to `kept` to train each "
+        "candidate briefly",
+        stacklevel=1,
+    )
+    return use.parameter.detach().to(device)
 
 
 def _allow_single_value(norm: _BatchNorm, inputs: tuple[Tensor, ...]) -> None:

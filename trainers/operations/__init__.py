@@ -46,6 +46,7 @@ from ripieno.trainers.operations.model_update_compression import with_compressio
 from ripieno.trainers.operations.operation_interface import Json, Kind, Outputs
 from ripieno.trainers.operations.optimizer_step import aggregate
 from ripieno.trainers.operations.predict import predict
+from ripieno.trainers.operations.search.architecture_costs import measure_architectures
 from ripieno.trainers.operations.search.autohas_candidate_evaluation import run_candidate
 from ripieno.trainers.operations.search.chance_level import measure_chance_level
 from ripieno.trainers.operations.search.cross_validation import run_trial_with_folds
@@ -64,6 +65,7 @@ _LOCAL_UPDATE = with_compression(
 
 KINDS: Mapping[str, Kind] = {
     "aggregate": with_decompression(aggregate, "gradient."),
+    "architecture_costs": measure_architectures,
     "atlas": run_atlas,
     "best_source": take_best_source,
     "block_costs": compute_block_costs,

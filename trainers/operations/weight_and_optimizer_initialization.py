@@ -11,7 +11,9 @@ import msgspec
 import torch
 
 from ripieno.trainers.hooks.step_hooks import initialize_weights
+from ripieno.trainers.models.reserved_kwarg_names import COVERING
 from ripieno.trainers.operations.operation_interface import Json, Outputs
+from ripieno.trainers.operations.search.supernet_transfer import load_pretrained_supernet
 from ripieno.trainers.optimizing.functional_optimizer import Stepper, is_elementwise
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
@@ -77,13 +79,15 @@ def initialize(inputs: Mapping[str, Tensors], params: Mapping[str, Json], contex
             else:
                 metrics[key] = float(tensor)
         return carried, metrics
-    if "given" in inputs:
+    if "given" in inputs and COVERING not in request.model:
         converts = request.source or not has_custom_start(context.task)
         inputs = {"given": align_checkpoint(inputs["given"], request.model, context, converts=converts)}
     if context.task._compute.shards_weights:
         weights = stream_initial_weights(request.model, inputs.get("given"), context)
     elif "given" not in inputs:
         weights = context.new_model(request.model).weights()
+    elif COVERING in request.model:
+        weights = load_pretrained_supernet(request.model, inputs["given"], context)
     elif request.source:
         weights = layout.flatten_state(inputs["given"])
     else:

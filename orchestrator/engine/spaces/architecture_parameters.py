@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from typing import Any
 
 from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.spaces.space_discretization import Category, build_config, cover_options
@@ -38,6 +39,12 @@ def list_covering_architectures(categories: Sequence[Category], training: TrialS
 def searches_training(categories: Sequence[Category]) -> bool:
     """Return True if any non-architecture parameter has more than one option."""
     return any(not category.name.startswith(MODEL) and len(category.options) > 1 for category in categories)
+
+
+def is_size(decision: Category) -> bool:
+    """Return True if all options are positive numbers, as those of a width or a depth are."""
+    options: Sequence[Any] = decision.options
+    return all(type(option) in (int, float) and option > 0 for option in options)
 
 
 def _measure_size(value: Json) -> float:

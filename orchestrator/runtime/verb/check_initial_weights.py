@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Violation, reject
@@ -16,9 +16,21 @@ if TYPE_CHECKING:
     from ripieno.trainers.merging import Source
     from ripieno.trainers.training.checkpoint_alignment import Origin
 
+FindError: TypeAlias = Callable[[Mapping[str, Any]], str]
+"""Takes a state dict, and returns why it cannot be loaded, or ""."""
 
-def check_start(spec: Spec, start: str, context: Context | None, *, unchanged: bool = False) -> Iterator[Violation]:
+
+def check_start(
+    spec: Spec,
+    start: str,
+    context: Context | None,
+    *,
+    unchanged: bool = False,
+    find_load_error: FindError | None = None,
+) -> Iterator[Violation]:
     """Check the verb's `start`, which is loaded without `Task.start` if `unchanged`.
+
+    A verb that loads the tensors in its own way passes `find_load_error`, and the model's arguments may then differ.
 
     Cost: reads the model once, and may download it from MLflow.
     """
@@ -34,13 +46,13 @@ def check_start(spec: Spec, start: str, context: Context | None, *, unchanged: b
         yield reject(keys, f"{str(error).rstrip('.')}.")
         return
     taken_over = context is not None and (unchanged or not has_custom_start(context.task))
-    if taken_over and model.arguments is not None and model.arguments != section.model:
+    if taken_over and not find_load_error and model.arguments is not None and model.arguments != section.model:
         why = (
             f"was built with the model arguments {model.arguments}, but {spec.verb}.model is {section.model}. Set "
             f"{spec.verb}.model to the same arguments."
         )
         yield reject(keys, why, (spec.verb, "model"))
-    elif context is not None and (why := _find_tensor_error(spec, model, context, taken_over)):
+    elif context is not None and (why := _find_tensor_error(spec, model, context, taken_over, find_load_error)):
         yield reject(keys, why, (spec.verb, "model"), ("task",))
 
 
@@ -66,7 +78,9 @@ def find_interface_error(origin: Origin, arguments: Mapping[str, Any], context: 
     return ""
 
 
-def _find_tensor_error(spec: Spec, model: FoundModel, context: Context, unchanged: bool) -> str:
+def _find_tensor_error(
+    spec: Spec, model: FoundModel, context: Context, unchanged: bool, find_load_error: FindError | None
+) -> str:
     """Describe what is wrong with the tensors, or return ""."""
     from ripieno.trainers.merging import find_unusable_values
     from ripieno.trainers.merging.errors import SourceInvalid, SourceNonFinite
@@ -77,7 +91,11 @@ def _find_tensor_error(spec: Spec, model: FoundModel, context: Context, unchange
         return f"cannot be read: {invalid.problem}."
     if why := find_interface_error(describe_origin(spec, "start", source), spec.section.build_arguments, context):
         return why
-    if why := _find_load_error(spec, model, source, context, unchanged):
+    if find_load_error is not None:
+        why = find_load_error({name: source.tensor(name) for name in source.headers})
+    else:
+        why = _find_load_error(spec, model, source, context, unchanged)
+    if why:
         return why
     for error in find_unusable_values([source], allow_unrelated=True):
         assert isinstance(error, SourceNonFinite)

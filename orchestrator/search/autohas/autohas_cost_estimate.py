@@ -17,14 +17,15 @@ class CostEstimate(NamedTuple):
 
     search_steps: float
     training_steps: float
-    retrainings: int
+    final_trainings: float
 
     def describe(self) -> str:
-        retraining = self.retrainings * self.training_steps
-        total = self.search_steps + retraining
+        final = self.final_trainings * self.training_steps
+        total = self.search_steps + final
         return (
-            f"{total:,.0f} steps ({self.search_steps:,.0f} to search and {retraining:,.0f} to retrain), as much as "
-            f"{total / self.training_steps:,.1f} trainings of {self.training_steps:,.0f} steps with their validation"
+            f"{total:,.0f} steps ({self.search_steps:,.0f} to search and {final:,.0f} to train the finalists), as "
+            f"much as {total / self.training_steps:,.1f} trainings of {self.training_steps:,.0f} steps with their "
+            "validation"
         )
 
 

@@ -107,7 +107,7 @@ def build_settings(spec: Spec) -> AutohasSettings:
         keeps_warm_up=behaviors.keeps_autohas_warm_up(spec.behavior),
         confident=options.confident,
         late=options.late,
-        costs=ModelCosts(cost.targets, cost.weight, cost.limit, cost.min_share) if cost else ModelCosts(),
+        costs=ModelCosts(cost.targets, cost.weight, cost.limit, cost.min_share or 0.0) if cost else ModelCosts(),
         widen=behaviors.widens_autohas_validation(spec.behavior),
         on_workers=spec.passes_on_workers,
     )
@@ -153,8 +153,10 @@ def _write_results(finished: FinishedRun) -> Results:
     return write_results(finished, autohas, early_note if autohas.updates < autohas.settings.updates else "")
 
 
-def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, updates_note: str) -> Results:
-    """Write the tables and plots of either variant, and return its summary."""
+def write_results(
+    finished: FinishedRun, autohas: Autohas | SupernetSearch, updates_note: str, continues: bool = False
+) -> Results:
+    """Write the tables and plots of either variant, and return its summary. `continues`: nothing was retrained."""
     from ripieno.orchestrator.search.autohas.autohas_policy_report import (  # imports matplotlib
         compute_rank_agreement,
         write_policy,
@@ -177,7 +179,7 @@ def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, upda
             (
                 "agreement",
                 f"Kendall's tau is {tau:.2f} between the ranks of {len(ranking)} configurations before and after "
-                "retraining (1 means the same order)",
+                "their full training (1 means the same order)",
             )
         )
     if (samples := autohas.validation_samples) > autohas.settings.validation:
@@ -204,6 +206,7 @@ def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, upda
         for name, target in autohas.settings.costs.targets.items()
     ]
     trained = f"mean of {runs} runs" if runs > 1 else "trained"
+    origin = "the shared weights" if continues else "scratch"
     summary = [
         (
             "policy",
@@ -211,7 +214,7 @@ def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, upda
         ),
         (
             "chosen",
-            f"{caveat}{plan.metric} {plan.to_metric(best.score):.4g}, {trained} from scratch",
+            f"{caveat}{plan.metric} {plan.to_metric(best.score):.4g}, {trained} from {origin}",
         ),
         ("", format_config(best.config)),
         *target_rows,

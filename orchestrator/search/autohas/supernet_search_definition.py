@@ -14,6 +14,7 @@ from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
 from ripieno.orchestrator.search.autohas import autohas_search_definition
 from ripieno.orchestrator.search.autohas.autohas_cost_estimate import CostEstimate, count_one_training
 from ripieno.orchestrator.search.autohas.strategy.autohas_base_strategy import FORWARD_COST
+from ripieno.orchestrator.search.autohas.strategy.near_limit_sampling import NEAR
 from ripieno.orchestrator.search.autohas.strategy.supernet_search import (
     Plan,
     SupernetSearch,
@@ -21,7 +22,8 @@ from ripieno.orchestrator.search.autohas.strategy.supernet_search import (
     divide_budget,
     split_decisions,
 )
-from ripieno.orchestrator.search.trial_settings_and_results import Method, get_search_section
+from ripieno.orchestrator.search.spec_validation import continues_supernet
+from ripieno.orchestrator.search.trial_settings_and_results import Method, format_config, get_search_section
 from ripieno.orchestrator.spec import Search, Spec, Train
 from ripieno.orchestrator.spec.validation_errors import Violation
 from ripieno.orchestrator.text_formatting import format_count
@@ -36,7 +38,7 @@ if TYPE_CHECKING:
     from ripieno.trainers import Context
 
 SHARED_KEYS = {
-    *("workers", "min_workers", "optimizer", "learning_rate_schedule"),
+    *("workers", "min_workers", "optimizer", "learning_rate_schedule", "start"),
     *(name for name in TrainOptions.__struct_fields__ if name in Search.model_fields),
 }
 """Keys of `search` that the shared training takes over."""
@@ -53,7 +55,8 @@ def _make_train_spec(spec: Spec) -> Spec:
     return spec.model_copy(update={"search": None, "train": train})
 
 
-def _build_supernet_arguments(spec: Spec) -> dict[str, Any]:
+def build_supernet_arguments(spec: Spec) -> dict[str, Any]:
+    """Return the model arguments that build the supernet."""
     short = autohas_search_definition.build_settings(spec)
     *others, largest = list_covering_architectures(split_decisions(short.decisions)[0], short.final.plan.training)
     changes = [{name: value for name, value in other.items() if largest.get(name) != value} for other in others]
@@ -66,7 +69,8 @@ def _build_strategy(spec: Spec) -> SupernetSearch:
     options, training = autohas_search_definition.get_options(search), TRAIN.strategy(_make_train_spec(spec))
     assert isinstance(training, SyncTraining)
     architecture, tuning = split_decisions(short.decisions)
-    training.settings = replace(training.settings, model=_build_supernet_arguments(spec))
+    training.settings = replace(training.settings, model=build_supernet_arguments(spec))
+    has_range = options.cost is not None and options.cost.limit and options.cost.min_share != 0
     settings = SupernetSettings(
         architecture,
         tuning,
@@ -83,6 +87,8 @@ def _build_strategy(spec: Spec) -> SupernetSearch:
         gpus=spec.resources.per_worker.gpu,
         keeps_timing=behaviors.keeps_timing_supernet(spec.behavior),
         costs=short.costs,
+        continues=continues_supernet(spec),
+        near_limit=has_range and not options.retrain and behaviors.samples_near_cost_limit(spec.behavior),
     )
     return SupernetSearch(settings, training)
 
@@ -104,7 +110,8 @@ def _divide_budget(spec: Spec, train: int, validation: int) -> tuple[Plan, CostE
     limits = [limit for limit in (settings.trainings and settings.trainings * total, settings.steps) if limit]
     scoring = FORWARD_COST * min(settings.validation, validation) / search.batch_size
     plan = divide_budget(settings, total, limits, scoring)
-    return plan, CostEstimate(plan.count_search_cost(settings.candidates, scoring), total, plan.top * plan.seeds)
+    final_trainings = plan.top * plan.seeds * plan.final_share
+    return plan, CostEstimate(plan.count_search_cost(settings.candidates, scoring), total, final_trainings)
 
 
 def check_supernet_budget(spec: Spec, context: Context) -> Iterator[Violation]:
@@ -119,7 +126,7 @@ def describe_supernet_cost(spec: Spec, train: int, validation: int) -> str:
     """Describe the cost of the search, given the sizes of the splits. Raises RunFailed."""
     search = get_search_section(spec)
     if search.budget_gpu_s:
-        return f"at most {_format_budget(search)}, including rewards and retraining"
+        return f"at most {_format_budget(search)}, including rewards and the training of the finalists"
     _, cost = _divide_budget(spec, train, validation)
     advice = (
         "" if search.has_autohas_budget else ". To limit that, set search.method.autohas.trainings, for example to 2"
@@ -133,11 +140,12 @@ def _plan(spec: Spec, local: LocalTask) -> Pairs:
     validation = local.samples(Split.VALIDATION)
     rows = [("data", f"{train:,} samples"), ("cost", describe_supernet_cost(spec, train, validation))]
     plan, _ = _divide_budget(spec, train, validation)
-    retraining = f"the best {plan.top} on {format_count(plan.seeds, 'seeds')} each"
-    supernet = f"{local.parameters(_build_supernet_arguments(spec)):,} parameters"
+    origin = "from the shared weights" if continues_supernet(spec) else "from scratch"
+    finalists = f"the best {plan.top} on {format_count(plan.seeds, 'seeds')} each, {origin}"
+    supernet = f"{local.parameters(build_supernet_arguments(spec)):,} parameters"
     if search.budget_gpu_s:
-        return [*rows, ("supernet", supernet), ("confirmation", f"at most {retraining}, as the GPU-seconds allow")]
-    return [*rows, ("supernet", f"{supernet}, about {plan.gradients:,} gradients"), ("confirmation", retraining)]
+        return [*rows, ("supernet", supernet), ("confirmation", f"at most {finalists}, as the GPU-seconds allow")]
+    return [*rows, ("supernet", f"{supernet}, about {plan.gradients:,} gradients"), ("confirmation", finalists)]
 
 
 def _describe(spec: Spec) -> str:
@@ -147,18 +155,39 @@ def _describe(spec: Spec) -> str:
 
 
 def _write_results(finished: FinishedRun) -> Results:
+    from ripieno.orchestrator.runtime.result_files.model_lineage import build_start_lineage
+
     search = finished.strategy
     assert isinstance(search, SupernetSearch)
-    return autohas_search_definition.write_results(
-        finished, search, f" during {search.gradients:,} gradients of the supernet"
-    )
+    note = f" during {search.gradients:,} gradients of the supernet"
+    results = autohas_search_definition.write_results(finished, search, note, search.settings.continues)
+    lineage = build_start_lineage(finished, get_search_section(finished.spec).start)
+    rows = [*results.rows, *_summarize_range(search)]
+    return replace(results, rows=rows, tags={**results.tags, **lineage.tags}, parents=lineage.parents)
+
+
+def _summarize_range(search: SupernetSearch) -> Iterator[tuple[str, str]]:
+    """Say which sizes a search near a limit has sampled, and where its policy started."""
+    if not search.settings.near_limit:
+        return
+    lower = search.costs.min_share or search.costs.near_share
+    text = f"models with {lower:.0%} to 100% of the limit"
+    if not lower:
+        text = "models of any size, because all that were measured are far below the limit"
+    elif not search.costs.min_share and lower < NEAR:
+        text += f", because the largest one found within the limit uses only {lower / NEAR:.0%}"
+    yield "sampled", text
+    if uniform := search.uniform_config:
+        chosen = search.table.trials[search.final_selection.chosen].config
+        is_kept = all(chosen.get(name) == size for name, size in uniform.items())
+        yield "uniform scaling", "the search kept its sizes" if is_kept else f"would give {format_config(uniform)}"
 
 
 SUPERNET = Method(
     _build_strategy,
     lambda spec: TRAIN.quorum(_make_train_spec(spec)),
     lambda spec: Goal(
-        "searched", 1.0, "supernet trainings", "retraining the best configurations", extra_metrics=("confidence",)
+        "searched", 1.0, "supernet trainings", "training the best configurations", extra_metrics=("confidence",)
     ),
     _plan,
     _describe,

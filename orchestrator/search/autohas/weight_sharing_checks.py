@@ -1,4 +1,4 @@
-"""The preflight check that AutoHAS can slice the layers whose size it searches."""
+"""The preflight checks that AutoHAS can slice the layers whose size it searches, and the weights it starts from."""
 
 from __future__ import annotations
 
@@ -6,13 +6,17 @@ import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from ripieno.orchestrator.runtime.verb.check_initial_weights import check_start
+from ripieno.orchestrator.search.autohas.supernet_search_definition import build_supernet_arguments
+from ripieno.orchestrator.search.trial_settings_and_results import get_search_section
+from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.validation_errors import Violation, reject
-from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
+from ripieno.trainers.models.reserved_kwarg_names import COVERING, strip_freeze_patterns
 
 if TYPE_CHECKING:
     from torch import nn
 
-    from ripieno.trainers import Task
+    from ripieno.trainers import Context, Task
 
 
 def check_sliceable(task: Task, architectures: Sequence[Mapping[str, Any]]) -> Iterator[Violation]:
@@ -35,6 +39,26 @@ def check_sliceable(task: Task, architectures: Sequence[Mapping[str, Any]]) -> I
                     )
                     yield reject(("search", "space"), why, ("search", "method"))
                     return
+
+
+def check_supernet_start(spec: Spec, start: str, context: Context | None) -> Iterator[Violation]:
+    """Check that `search.start` has the weights of the largest architecture."""
+    arguments = build_supernet_arguments(spec)
+    largest = {name: value for name, value in strip_freeze_patterns(arguments).items() if name != COVERING}
+
+    def find_error(tensors: Mapping[str, Any]) -> str:
+        from ripieno.trainers.dry_run import describe_user_error
+        from ripieno.trainers.operations.search.supernet_transfer import load_pretrained_supernet
+
+        assert context is not None
+        try:
+            load_pretrained_supernet(arguments, tensors, context)
+        except Exception as error:  # the user's start() may raise anything
+            return f"cannot be loaded into the largest architecture, {largest}: {describe_user_error(error)}."
+        return ""
+
+    search = get_search_section(spec).model_copy(update={"model": largest})
+    yield from check_start(spec.model_copy(update={"search": search}), start, context, find_load_error=find_error)
 
 
 def _build_model(task: Task, arguments: Mapping[str, Any]) -> nn.Module | None:

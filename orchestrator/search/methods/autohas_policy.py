@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import exp, isfinite, log, sqrt
 from random import Random
@@ -203,6 +203,11 @@ class Policy:
                     _add(slope, self.settings.entropy / len(samples), self._compute_entropy_gradient(number))
         for number, slope in gradient.items():  # a decision that no sample activated keeps its logits and moments
             self.state.adam.step(number, self.state.logits[number], slope)
+
+    def shift(self, options: Mapping[int, int], amount: float) -> None:
+        """Add `amount` to the logit of one option of each of these decisions."""
+        for number, option in options.items():
+            self.state.logits[number][option] += amount
 
     def remove_lead(self, number: int) -> None:
         """Make a decision's most probable option only as probable as the second one."""

@@ -56,7 +56,7 @@ class Confirmation(Struct):
 
     @classmethod
     def create(
-        cls, configs: Sequence[Config], seeds: int, epochs: float, number: int, start: Ref = NONE
+        cls, configs: Sequence[Config], seeds: int, epochs: float, number: int, start: Ref = NONE, optimizer: Ref = NONE
     ) -> Confirmation:
         """Queue the retraining runs.
 
@@ -65,12 +65,14 @@ class Confirmation(Struct):
             number: The `TrainingSegment.number` of the first seed, distinct from those of the trials. Retraining also
                 does not reuse the trials' initial weights.
             start: Initial weights for all runs, if given.
+            optimizer: The optimizer state that goes with `start`, if any.
         """
         confirmation = cls([dict(config) for config in configs])
         for candidate, config in enumerate(confirmation.configs):
             for seed in range(seeds):
+                key = len(confirmation.runs)
                 confirmation.chains.begin(
-                    TrainingSegment(len(confirmation.runs), number + seed, config, epochs, 0.0, start, first=1 + seed)
+                    TrainingSegment(key, number + seed, config, epochs, 0.0, start, optimizer, first=1 + seed)
                 )
                 confirmation.runs.append(Run(candidate))
         return confirmation
@@ -157,10 +159,19 @@ class FinalSelection(Struct, rename={"metric_error": "lacks"}):
 
     @classmethod
     def start(
-        cls, configs: Sequence[Config], samples: Mapping[str, int], settings: FinalSelectionSettings, now_s: float
+        cls,
+        configs: Sequence[Config],
+        samples: Mapping[str, int],
+        settings: FinalSelectionSettings,
+        now_s: float,
+        weights: Ref = NONE,
+        optimizer: Ref = NONE,
     ) -> FinalSelection:
-        """Start retraining `configs`, most promising first. `samples` has the size of each split."""
-        confirmation = Confirmation.create(configs, settings.seeds, settings.epochs, number=0)
+        """Start training `configs`, most promising first, from scratch or from a supernet's `weights` and `optimizer`.
+
+        `samples` has the size of each split.
+        """
+        confirmation = Confirmation.create(configs, settings.seeds, settings.epochs, 0, weights, optimizer)
         runs = enumerate(confirmation.runs)
         trials = {number: Trial(confirmation.configs[run.candidate], now_s) for number, run in runs}
         return cls(dict(samples), confirmation, TrialTable(trials))

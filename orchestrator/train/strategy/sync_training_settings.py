@@ -27,12 +27,15 @@ class LearningRate:
         schedule: A torch.optim.lr_scheduler, {"name": …, options}, stepped `per` round or epoch. "30%" in it means that
             share of the training.
         plateau: Reduction on a validation plateau, if any.
+        part: If the training is only the first part of a longer one, the epochs that the schedule is written for, and
+            the share of the schedule that is stretched over this part.
     """
 
     rule: Literal["constant", "proportional", "knee"] = "constant"
     schedule: Mapping[str, Json] | None = None
     per: Literal["round", "epoch"] = "round"
     plateau: OnPlateau | None = None
+    part: tuple[float, float] | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -232,6 +232,12 @@ def _build_schedule_params(settings: SyncTrainingSettings, state: State) -> Mapp
     if rate.schedule is None:
         return {}
     before = state.progress_blocks - (0 if settings.local else len(state.gradients))
+    if rate.part is not None:
+        epochs, share = rate.part
+        whole, per_epoch = state.blocks.count_in_epochs(epochs), state.blocks.per_epoch
+        position = int(whole * share * min(1.0, before / state.last_block(settings.epochs)))
+        stretched = resolve_percentages(cast(Json, rate.schedule), count_schedule_steps(rate.per, whole, per_epoch, 1))
+        return {"scheduled": {"schedule": stretched, "count": position // (per_epoch if rate.per == "epoch" else 1)}}
     # the previous round is still being exchanged
     exchanged = settings.local is not None and state.phase in (Phase.SENDING, Phase.AGGREGATE)
     blocks, at_once = state.last_block(settings.epochs), settings.blocks_per_step

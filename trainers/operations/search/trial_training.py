@@ -12,6 +12,7 @@ import torch
 from ripieno.trainers.hooks.step_hooks import LoopHooks, initialize_weights, strip_memory
 from ripieno.trainers.operations.evaluate import validate_weights
 from ripieno.trainers.operations.operation_interface import Json, Outputs
+from ripieno.trainers.operations.search.supernet_transfer import inherit_from_supernet
 from ripieno.trainers.optimizing.lr_schedules import Scheduled, resolve_percentages
 from ripieno.trainers.optimizing.optimizer_construction import export_optimizer_state, load_optimizer_state
 from ripieno.trainers.rng_seeding import derive_seed
@@ -31,11 +32,15 @@ STEP_TOLERANCE = 1e-9  # rounding tolerance, in steps, for a budget that ends ex
 
 
 class TrialSchedule(msgspec.Struct, frozen=True):
-    """A learning rate scheduler that steps each round or epoch of a trial of `epochs` epochs."""
+    """A learning rate scheduler that steps each round or epoch of a trial of `epochs` epochs.
+
+    With `begun`, a supernet has passed that share of the schedule, and the rest is stretched over the trial.
+    """
 
     settings: dict[str, Any]
     per: Literal["round", "epoch"]
     epochs: float = 0.0  # 0: the trial has one segment
+    begun: float | None = None
 
 
 class TrialParams(TrainOptions, frozen=True, kw_only=True):
@@ -51,6 +56,7 @@ class TrialParams(TrainOptions, frozen=True, kw_only=True):
         epochs: The length of the whole trial, if it may go on after this segment.
         least: The value of `metric` that the trial must reach, in the direction of `mode`, for its weights to be
             output.
+        supernet: The arguments of the supernet whose weights and optimizer state are the first segment's inputs.
     """
 
     number: int
@@ -67,6 +73,7 @@ class TrialParams(TrainOptions, frozen=True, kw_only=True):
     epochs: float = 0.0
     least: float | None = None
     mode: Literal["max", "min"] = "max"
+    supernet: dict[str, Any] | None = None
 
 
 def run_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
@@ -101,6 +108,8 @@ def count_steps(epochs: float, per_epoch: int) -> int:
 def _run_segment(request: TrialParams, inputs: Mapping[str, Tensors], context: Context) -> Outputs:
     samples = {split: context.samples(split) for split in (Split.TRAIN, Split.VALIDATION)}
     seeded = context.with_seed(derive_seed(context.seed, "trial", request.number))
+    if request.supernet is not None and not request.start:
+        inputs = inherit_from_supernet(request.supernet, request.model, request.optimizer, inputs, context)
     model = seeded.model(request.model)
     model.load(inputs["weights"] if "weights" in inputs else make_initial_weights(request, context))
     parameters = model.trained
@@ -171,5 +180,9 @@ def _iter_batches(request: TrialParams, seeded: Context) -> Iterator[Batch]:
         steps = count_steps(schedule.epochs or request.end, per_epoch)
         settings = resolve_percentages(schedule.settings, ceil(steps / period))
     for number, indices in enumerate(BatchSequence(0, first, size, end - first, drop_last).indices(seeded), first):
-        options = seeded.scheduled(Scheduled(settings, number // period), request.optimizer) if schedule else None
+        options, position = None, number
+        if schedule is not None:
+            if schedule.begun is not None:
+                position = int(steps * (schedule.begun + (1 - schedule.begun) * number / max(whole, end)))
+            options = seeded.scheduled(Scheduled(settings, position // period), request.optimizer)
         yield Batch(indices, (number + 1) / max(whole, end), options, number)

@@ -14,8 +14,18 @@ from msgspec import Struct
 
 from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.journaled_choices import POLICY, recall
-from ripieno.orchestrator.engine.core.messages import Counts, Json, Ref, Row, Work, WorkerAvailability, WorkResult
-from ripieno.orchestrator.engine.spaces.architecture_parameters import MODEL
+from ripieno.orchestrator.engine.core.messages import (
+    NONE,
+    Counts,
+    Json,
+    Late,
+    Ref,
+    Row,
+    Work,
+    WorkerAvailability,
+    WorkResult,
+)
+from ripieno.orchestrator.engine.spaces.architecture_parameters import MODEL, is_size
 from ripieno.orchestrator.engine.spaces.search_space import Config
 from ripieno.orchestrator.engine.spaces.space_discretization import Category, build_config
 from ripieno.orchestrator.errors import RunFailed
@@ -27,6 +37,7 @@ from ripieno.orchestrator.search.autohas.strategy.autohas_base_strategy import (
 )
 from ripieno.orchestrator.search.autohas.strategy.autohas_policy_metrics import compute_policy_metrics
 from ripieno.orchestrator.search.autohas.strategy.model_cost_limits import ModelCosts
+from ripieno.orchestrator.search.autohas.strategy.near_limit_sampling import CostSurvey, NearLimitSampler
 from ripieno.orchestrator.search.methods.autohas_policy import (
     INACTIVE,
     Cell,
@@ -49,6 +60,16 @@ TUNING_SHARE, TUNING_UPDATES = 0.3, 40  # the hyperparameter policy's share of t
 DEFAULT_STEPS = 8000  # without a budget, the search costs one full training, but at least this many steps
 TIMED_GRADIENTS = 20  # gradients whose mean time first converts GPU-seconds to steps
 CORRECTIONS = 100  # of that conversion, per budget; each one makes the workers rebuild the learning rate schedule
+SEARCH_SHARE = 0.25  # of a budget with one finalist that continues the shared training
+MAX_FINAL_SHARE = 2.0  # that finalist's longest training, in ordinary ones; a longer one may overfit
+MIN_SEARCH_STEPS, FULL_SEARCH_BUDGET = 128, 10_000
+"""Near a limit, a smaller budget gives the search a smaller share, down to this many steps. A short training suffers
+most from each step that goes to another architecture."""
+MAX_SHARED_SCHEDULE = 0.25  # share of the schedule, so that finalists still have a learning rate to adapt with
+PRIOR, PRIOR_GRADIENTS = 2.5, 300
+"""The lead of the uniformly scaled model's logits, and the gradients over which it fades. A lasting lead would decide
+the search, because the architecture that is trained most scores best."""
+SURVEY = "architecture_costs"
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +84,8 @@ class SupernetSettings:
         horizon: Minimum number of steps on temporary weights.
         learning_rate: That of the architecture policy. None derives it from the number of updates.
         keeps_timing: Fit the shared training's length to the GPU-seconds that remain.
+        continues: The finalists continue the shared training, instead of starting from scratch.
+        near_limit: Sample only architectures near the limits of `costs`.
     """
 
     architecture: tuple[Category, ...]
@@ -80,6 +103,8 @@ class SupernetSettings:
     gpus: float = 0.0
     keeps_timing: bool = True
     costs: ModelCosts = field(default_factory=ModelCosts)
+    continues: bool = False
+    near_limit: bool = False
 
 
 class Plan(Struct):
@@ -90,6 +115,7 @@ class Plan(Struct):
     horizon: int
     top: int
     seeds: int
+    final_share: float = 1.0  # the length of each finalist's training, in ordinary trainings
 
     def count_search_cost(self, candidates: int, scoring: float) -> float:
         """Return the cost of the shared training and all rewards, given that of one reward."""
@@ -111,6 +137,13 @@ def divide_budget(settings: SupernetSettings, total: float, limits: Sequence[flo
     runs = min(runs, max(1, int(budget / total / 3))) if limits else runs
     top = min(final.top, runs)
     search = budget - top * (runs // top) * total
+    final_share = 1.0
+    if settings.continues and limits and runs == 1:
+        least = _choose_search_share(settings, budget) * budget
+        if budget - total > least:  # so that a budget which suffices for retraining suffices here too
+            least = max(least, min(budget - total, _count_least_search(settings, scoring)))
+        final_share = min(MAX_FINAL_SHARE, (budget - least) / total)
+        search = budget - final_share * total
     updates, horizon = 0, settings.horizon
     if settings.tuning:
         per_update = TUNING_SHARE * search / settings.candidates
@@ -119,12 +152,26 @@ def divide_budget(settings: SupernetSettings, total: float, limits: Sequence[flo
         search -= updates * settings.candidates * (horizon + scoring)
     gradients = int(search / (1 + (1 - WARM_UP) * scoring))
     if gradients < settings.candidates * (updates + 2):
+        continuing = "" if settings.continues else ", set search.method.autohas.retrain to false"
         raise RunFailed(
             f"the budget of {budget:,.0f} steps is too small to both search and train the chosen model "
             f"({total:,.0f} steps). Raise the budget (search.method.autohas.trainings, search.budget_steps or "
-            "search.budget_gpu_s), or set search.method to asha"
+            f"search.budget_gpu_s){continuing}, or set search.method to asha"
         )
-    return Plan(gradients, updates, horizon, top, runs // top)
+    return Plan(gradients, updates, horizon, top, runs // top, final_share)
+
+
+def _count_least_search(settings: SupernetSettings, scoring: float) -> float:
+    """Return a cost that is enough for a few updates of each policy."""
+    tuning = settings.candidates * (settings.horizon + scoring) / TUNING_SHARE if settings.tuning else 0.0
+    return tuning + 4 * settings.candidates * (1 + scoring)
+
+
+def _choose_search_share(settings: SupernetSettings, budget: float) -> float:
+    """Return the least share of the budget for the search. Only one that starts at a sound model may be brief."""
+    if settings.tuning or not settings.near_limit:
+        return SEARCH_SHARE
+    return min(SEARCH_SHARE, max(MIN_SEARCH_STEPS / budget, SEARCH_SHARE * budget / FULL_SEARCH_BUDGET))
 
 
 class Rewards(Struct):
@@ -151,10 +198,12 @@ class State(Struct, rename={"feasible": "within", "final_selection": "finale"}):
     now_s: float = 0.0
     first_final_id: int | None = None
     final_selection: FinalSelection = msgspec.field(default_factory=FinalSelection)
+    survey: CostSurvey = msgspec.field(default_factory=CostSurvey)
+    prior: float = 0.0  # the present lead of the uniformly scaled model
 
 
 class SupernetSearch(PolicySearch):
-    """Drives a `train` strategy on a supernet, then retrains the policy's favorites from scratch.
+    """Drives a `train` strategy on a supernet, then trains the policy's favorites as plain models.
 
     Each gradient is that of an architecture drawn from the policy. Before computing it, the worker scores the
     architecture with a forward pass on validation data. A value of the optimizer is scored on temporary weights that
@@ -168,6 +217,9 @@ class SupernetSearch(PolicySearch):
     therefore scored over several steps and only during the warm-up, and the result is the policy's geometric mean
     instead of its most likely value.
 
+    The favorites either start from scratch, or continue from their slices of the shared weights and optimizer state.
+    One learning rate schedule then spans both phases.
+
     Source: Dong et al. 2020, arXiv:2006.03656. The warm-up and the cost penalty follow TuNAS, arXiv:2008.06120.
     """
 
@@ -180,6 +232,8 @@ class SupernetSearch(PolicySearch):
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state, training = self._state, self._training.state
+        if self._is_surveying:
+            return () if state.survey.pending else self._request_survey()
         if state.first_final_id is None:
             return self._training.ask(idle)
         works = state.final_selection.ask(training.next_id, training.step + 2, self.final_settings)
@@ -189,6 +243,9 @@ class SupernetSearch(PolicySearch):
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
         state, rows = self._state, list[Row]()
         state.now_s = max(state.now_s, *(completed.result.received_s for completed in results))
+        if self._is_surveying:
+            self._take_survey(*results)
+            return ()
         if state.first_final_id is not None:
             for completed in (item for item in results if item.work.id >= state.first_final_id):
                 finals = state.final_selection.tell(completed, self.final_settings)
@@ -219,7 +276,7 @@ class SupernetSearch(PolicySearch):
         return self._state.first_final_id is None and self._training.is_saving_worker_state
 
     def may_ask(self, worker: str) -> bool:
-        return self._state.first_final_id is None and self._training.may_ask(worker)
+        return self._state.first_final_id is None and not self._is_surveying and self._training.may_ask(worker)
 
     @property
     def waits_for_retries(self) -> bool:
@@ -259,7 +316,27 @@ class SupernetSearch(PolicySearch):
 
     @property
     def final_settings(self) -> FinalSelectionSettings:
-        return replace(self.settings.final, top=self._plan.top, seeds=self._plan.seeds)
+        final = replace(self.settings.final, top=self._plan.top, seeds=self._plan.seeds)
+        if not self.settings.continues:
+            return final
+        options: dict[str, Any] = {**final.plan.training.options, "supernet": self._base.model}
+        if "schedule" in options:
+            begun = self._shared_schedule * min(1.0, self._state.gradients / self._plan.gradients)
+            options["schedule"] = {**options["schedule"], "begun": begun}
+        epochs = final.epochs * self._plan.final_share
+        plan = replace(final.plan, training=replace(final.plan.training, options=options), epochs=epochs)
+        return replace(final, plan=plan, epochs=epochs)
+
+    @property
+    def costs(self) -> ModelCosts:
+        """The wanted costs, with the lower bound that the survey chose."""
+        return self._sampler.costs
+
+    @property
+    def uniform_config(self) -> Config | None:
+        """The sizes of the uniformly scaled model at which the policy started, if any."""
+        decisions = self.settings.architecture
+        return {decisions[n].name: decisions[n].options[option] for n, option in self._uniform_sizes.items()} or None
 
     def list_live_refs(self) -> Iterable[Ref]:
         return (
@@ -278,12 +355,62 @@ class SupernetSearch(PolicySearch):
         if self._state.plan is not None:
             self._configure_training()
 
+    # -- the cost limits ----------------------------------------------------------------------------------------------
+
+    @property
+    def _sampler(self) -> NearLimitSampler:
+        return NearLimitSampler(self._state.survey, self.settings.architecture, self.settings.costs)
+
+    @property
+    def _is_surveying(self) -> bool:
+        return self.settings.near_limit and not self._state.survey.done
+
+    @property
+    def _has_lower_bound(self) -> bool:
+        """True if all sampled architectures are of about one size."""
+        return self.settings.near_limit and bool(self.costs.near_share or self.costs.min_share)
+
+    @property
+    def _uniform_sizes(self) -> dict[int, int]:
+        options = enumerate(self._state.survey.uniform or ())
+        return {n: option for n, option in options if option != INACTIVE and is_size(self.settings.architecture[n])}
+
+    def _request_survey(self) -> Sequence[Work]:
+        training = self._training.state
+        models = [self._build_arguments(cell) for cell in self._sampler.begin_round(self.settings.seed)]
+        params: dict[str, Json] = {"models": models, "costs": list(self.settings.costs.targets)}
+        training.next_id += 1
+        return [Work(training.next_id - 1, 0, SURVEY, {}, params, counts=Counts.ASIDE, late=Late.KEEP)]
+
+    def _take_survey(self, completed: WorkResult) -> None:
+        state, result, names = self._state, completed.result, self.settings.costs.targets
+        if result.failure is not None:
+            raise RunFailed(f"the costs of the architectures could not be measured: {result.failure.message}")
+        numbers = range(len(state.survey.pending))
+        self._sampler.end_round([{name: result.metrics[f"{number}.{name}"] for name in names} for number in numbers])
+        if state.survey.done:
+            state.feasible = self._sampler.list_allowed()
+            self._set_prior(PRIOR)
+
+    def _set_prior(self, prior: float) -> None:
+        self.policy.shift(self._uniform_sizes, prior - self._state.prior)
+        self._state.prior = prior
+
+    def _draw_architecture(self, random: Random) -> Cell:
+        return self._sampler.draw(self.policy, random) if self.settings.near_limit else self.policy.draw(random)
+
     # -- the budget ---------------------------------------------------------------------------------------------------
 
     @property
     def _plan(self) -> Plan:
         assert self._state.plan is not None
         return self._state.plan
+
+    @property
+    def _shared_schedule(self) -> float:
+        """The share of the learning rate schedule that the shared training passes."""
+        final = self._training.state.blocks.per_epoch * self.settings.final.epochs * self._plan.final_share
+        return min(MAX_SHARED_SCHEDULE, self._plan.gradients / (self._plan.gradients + final))
 
     def _count_forward(self, samples: int) -> float:
         return FORWARD_COST * samples / self._base.batch_size
@@ -323,7 +450,8 @@ class SupernetSearch(PolicySearch):
         elif state.gradients > TIMED_GRADIENTS and int(CORRECTIONS * state.spent) > int(CORRECTIONS * before):
             scoring = self._count_forward(self.validation_samples)
             trials = (plan.tuning_updates - state.tuning.updates) * self.settings.candidates - len(state.tuning.pending)
-            reserved = plan.top * plan.seeds * self._count_training() + max(0, trials) * (plan.horizon + scoring)
+            reserved = plan.top * plan.seeds * plan.final_share * self._count_training()
+            reserved += max(0, trials) * (plan.horizon + scoring)
             left = min(self._list_budgets()) - state.cost_steps - reserved
             plan.gradients = state.gradients + max(0, int(left / (1 + scoring)))
 
@@ -332,7 +460,10 @@ class SupernetSearch(PolicySearch):
         epochs = self._plan.gradients / self._training.state.blocks.per_epoch
         tuned = recall(POLICY, self._average_tuning) if self.settings.tuning else {}
         optimizer: Any = self.settings.final.plan.training.build_params(tuned)["optimizer"]
-        self._training.settings = replace(self._base, epochs=epochs, optimizer=optimizer)
+        rate = self._base.learning_rate
+        if self.settings.continues:
+            rate = replace(rate, part=(self.settings.final.epochs, self._shared_schedule))
+        self._training.settings = replace(self._base, epochs=epochs, optimizer=optimizer, learning_rate=rate)
 
     def _average_tuning(self) -> Config:
         """Return each optimizer value's mean under the policy: geometric if all its options are positive."""
@@ -352,8 +483,8 @@ class SupernetSearch(PolicySearch):
         """Return the additional parameters of a gradient: its architecture, and what to score."""
         settings, state, plan = self.settings, self._state, self._plan
         random, warm_up = Random(f"{settings.seed} subnet {seed}"), WARM_UP * plan.gradients
-        policy, cell = self.policy, self.policy.draw(random)
-        if state.gradients < warm_up:
+        policy, cell = self.policy, self._draw_architecture(random)
+        if state.gradients < warm_up and not self._has_lower_bound:
             cell = _enlarge(settings.architecture, cell, 1 - state.gradients / warm_up, random)
         subnet: dict[str, Json] = {"model": self._build_arguments(cell)}
         has_budget = not (settings.gpu_s and settings.keeps_timing) or state.gradients >= TIMED_GRADIENTS
@@ -364,7 +495,7 @@ class SupernetSearch(PolicySearch):
             batches = {"epoch": state.tuning.updates, "block": 0, "steps": plan.horizon}
             subnet["scoring"] = {
                 **self._describe_scoring(state.tuning.updates),
-                "model": self._build_arguments(self.policy.draw(common)),
+                "model": self._build_arguments(self._draw_architecture(common)),
                 "optimizer": options["optimizer"],
                 "batches": {**batches, "batch_size": self._base.batch_size, "drop_last": self._base.drop_last},
                 "step": {**self._base.step, **{key: options[key] for key in options.keys() & {"micro_batch_size"}}},
@@ -372,7 +503,7 @@ class SupernetSearch(PolicySearch):
         elif state.gradients >= warm_up:
             subnet["scoring"] = {
                 **self._describe_scoring(state.architecture.updates),
-                "costs": list(settings.costs.targets),
+                "costs": [] if self._sampler.get_measured(cell) else list(settings.costs.targets),
             }
         else:
             return {"subnet": subnet}
@@ -400,11 +531,16 @@ class SupernetSearch(PolicySearch):
         elif settings.gpu_s and not scoring and state.timed < TIMED_GRADIENTS:
             state.timed, state.timed_s = state.timed + 1, state.timed_s + completed.result.computed_s
             state.plan = self._make_plan() if state.timed == TIMED_GRADIENTS else state.plan
+        if state.prior:
+            self._set_prior(PRIOR * max(0.0, 1 - state.gradients / PRIOR_GRADIENTS))
         if scoring:
             (cell, log_probability), is_tuning = params["drawn"], "optimizer" in scoring
-            reward = compute_reward(metrics, settings.final.plan, ModelCosts() if is_tuning else settings.costs)
+            if settings.near_limit and not is_tuning:
+                self._sampler.record(cell, metrics)
+                metrics = {**metrics, **self._sampler.get_measured(cell)}
+            reward = compute_reward(metrics, settings.final.plan, ModelCosts() if is_tuning else self.costs)
             if reward is not None and not is_tuning:
-                settings.costs.remember(state.feasible, tuple(cell), metrics, self.policy, settings.final.top)
+                self.costs.remember(state.feasible, tuple(cell), metrics, self.policy, settings.final.top)
             (state.tuning if is_tuning else state.architecture).pending.append((tuple(cell), reward, log_probability))
 
     def _update(self, policy: Policy, rewards: Rewards) -> Sequence[Row]:
@@ -427,9 +563,7 @@ class SupernetSearch(PolicySearch):
         ]
         policy.update(samples)
         if policy is self.policy and state.gradients < TIED * plan.gradients:
-            for number, decision in enumerate(policy.decisions):
-                if not all(isinstance(option, bool) for option in decision.options):
-                    policy.remove_lead(number)
+            self._remove_leads()
         state.rows += 1
         is_last = plan.gradients - state.gradients < settings.candidates
         metrics = {
@@ -444,6 +578,15 @@ class SupernetSearch(PolicySearch):
         }
         return [Row(self._training.state.step, metrics)]
 
+    def _remove_leads(self) -> None:
+        """Tie the two best options of each decision that is not Boolean, apart from the prior."""
+        prior = self._state.prior
+        self._set_prior(0.0)
+        for number, decision in enumerate(self.policy.decisions):
+            if not all(isinstance(option, bool) for option in decision.options):
+                self.policy.remove_lead(number)
+        self._set_prior(prior)
+
     def _widen_validation(self) -> None:
         if self.validation_samples == self._training.state.samples["validation"]:
             metric = self.settings.final.plan.metric
@@ -455,8 +598,9 @@ class SupernetSearch(PolicySearch):
         cells = self.settings.costs.list_finalists(state.feasible, self.policy, final.top)
         configs = [{**build_config(self.settings.architecture, cell), **self._average_tuning()} for cell in cells]
         state.first_final_id = training.next_id
+        start = (training.weights, training.optimizer) if self.settings.continues else (NONE, NONE)
         state.final_selection = FinalSelection.start(
-            recall(POLICY, lambda: configs), training.samples, final, state.now_s
+            recall(POLICY, lambda: configs), training.samples, final, state.now_s, *start
         )
         if final.checks_chance:
             state.final_selection.chance_check = self._make_chance_check(state.final_selection.confirmation.configs[0])
@@ -490,8 +634,8 @@ def _enlarge(decisions: Sequence[Category], cell: Cell, probability: float, rand
     enlarged, parents = list(cell), {decision.parent for decision in decisions}
     for number, decision in enumerate(decisions):
         options: Sequence[Any] = decision.options
-        is_size = number not in parents and all(isinstance(option, int | float) for option in options)
-        if is_size and cell[number] != INACTIVE and random.random() < probability:
+        is_numeric = number not in parents and all(isinstance(option, int | float) for option in options)
+        if is_numeric and cell[number] != INACTIVE and random.random() < probability:
             enlarged[number] = options.index(max(options))
     return tuple(enlarged)
 
