@@ -1,7 +1,8 @@
 """Architecture search at equal cost, with real training: random search, two ASHAs, both AutoHAS variants and a control.
 
 Cost counts training steps and validation, in trainings. Each search's choice is trained from scratch with an unused
-seed and scored on test data. Random search draws its trials from one pool of fully trained configurations.
+seed and scored on test data. The parts `continued` and `equal time` instead score the model that AutoHAS delivers.
+Random search draws its trials from one pool of fully trained configurations.
 Settings were chosen on seeds from 100 up. Finished searches are cached, so an interrupted call resumes.
 A call uses one core; run several parts at once to use more.
 """
@@ -10,8 +11,8 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Mapping, Sequence
-from functools import cache
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache, partial
 from itertools import product
 from math import comb, log, nan, sqrt
 from pathlib import Path
@@ -23,9 +24,22 @@ from scipy import stats
 
 from benchmarks.baseline_environments import FOLDER
 from benchmarks.harness import Report
+from benchmarks.search_quality.equal_time import SETTINGS, compare
 from benchmarks.search_quality.library_spaces import LIBRARY_PROBLEMS
 from benchmarks.search_quality.nas_bench_macro import QUERIES, search_randomly, search_with_policy
-from benchmarks.search_quality.search import ASHAS, DEFAULTS, SHORT_RUNS, SUPERNET, Row, count_flops, search, train
+from benchmarks.search_quality.search import (
+    ASHAS,
+    CONTINUED,
+    DEFAULTS,
+    SHORT_RUNS,
+    SUPERNET,
+    Row,
+    count_flops,
+    count_training_steps,
+    finish_search,
+    search,
+    train,
+)
 from benchmarks.search_quality.spaces import PROBLEMS
 from ripieno.orchestrator.engine.journal.code_version import hash_sources
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space
@@ -36,7 +50,7 @@ EPOCHS = {"long": 9.0, "short": 1.0}
 MACRO_SEEDS = range(20_000, 20_500)  # its settings were chosen on seeds below 3,000
 MANY, FIFTH = 20, 4  # random search's larger budget, and a fifth of it
 RANDOM, BY_HAND, MACRO = "random", "by hand", "NAS-Bench-Macro"
-LIBRARY = "transformers"
+LIBRARY, EQUAL_TIME = "transformers", "equal time"
 LIBRARY_SEEDS = range(5)
 LIBRARY_EPOCHS = {"once": 4.0, "whole budget": BUDGET * 4.0}
 UNIFORM = {"uniformly scaled": "once", "uniformly scaled, trained twice as long": "whole budget"}
@@ -83,7 +97,34 @@ def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Repor
         if part in f"{name} {problem}":
             report.settings = {**report.settings, LIBRARY: {"seeds": len(LIBRARY_SEEDS), "epochs": LIBRARY_EPOCHS}}
             _measure_library_model(problem, lengths, report)
+    for length, problem in () if quick or part not in "continued" else product(EPOCHS, PROBLEMS):
+        rows = [_run_job(Job(problem, length, CONTINUED, seed)) for seed in seeds[:3]]
+        report.rows.append(_summarize(f"{problem} {length}", CONTINUED, rows, ()))
+    for name in () if quick else SETTINGS:
+        if not part or (part.startswith(EQUAL_TIME) and f"{EQUAL_TIME}: {name}".startswith(part)):
+            _measure_equal_time(name, report)
     return report
+
+
+def _measure_equal_time(name: str, report: Report) -> None:
+    setting = SETTINGS[name]
+    by_seed = [_load_or_compute(f"{name} {seed}", partial(compare, setting, seed)) for seed in setting.seeds]
+    for method in by_seed[0]:
+        rows = [compared[method] for compared in by_seed]
+        accuracies = [row["test"] for row in rows]
+        report.rows.append(
+            {
+                "training": name,
+                "method": method,
+                "accuracy %": fmean(accuracies),
+                "±": _compute_half_interval(accuracies),
+                "% of the limit": 100 * fmean(row["share"] for row in rows),
+                "steps": fmean(row["steps"] for row in rows),
+                "cpu, s": fmean(row["cpu_s"] for row in rows),
+                "by seed": [round(accuracy, 2) for accuracy in accuracies],
+                "models": [" ".join(map(str, row["config"].values())) for row in rows],
+            }
+        )
 
 
 def _measure_library_model(problem: str, lengths: Mapping[str, str], report: Report) -> None:
@@ -156,23 +197,33 @@ def _measure_macro(table: Mapping[str, Any], report: Report) -> None:
 
 
 def _run_job(job: Job) -> Row:
-    """Return the cached result of a job, or else compute and cache it."""
-    file = _locate_cache() / f"{' '.join(map(str, job))}.json"
+    return _load_or_compute(" ".join(map(str, job)), partial(_compute_job, job))
+
+
+def _compute_job(job: Job) -> Row:
+    problem = (PROBLEMS | LIBRARY_PROBLEMS)[job.problem]
+    epochs = (EPOCHS | LIBRARY_EPOCHS)[job.length]
+    started_s = time.process_time()
+    if job.method == CONTINUED:
+        found = finish_search(problem, epochs, {"trainings": job.trainings, "retrain": False}, job.seed)
+        return {**found, "cost": found["steps"] / count_training_steps(epochs)}
+    if job.method == RANDOM:
+        found = {"config": read_space(problem.space)[0].sample(Random(job.seed))}
+    elif job.method == BY_HAND:
+        found = {"config": problem.by_hand, "cost": 1.0}
+    else:
+        found = search(problem, epochs, job.method, job.trainings, job.seed)
+    found |= train(problem, epochs, found["config"], JUDGE_SEED + job.seed)
+    return {**found, "cpu_s": time.process_time() - started_s}
+
+
+def _load_or_compute(name: str, compute: Callable[[], Row]) -> Row:
+    """Return the cached result of this name, or else compute and cache it."""
+    file = _locate_cache() / f"{name}.json"
     if not file.exists():
-        problem = (PROBLEMS | LIBRARY_PROBLEMS)[job.problem]
-        epochs = (EPOCHS | LIBRARY_EPOCHS)[job.length]
-        started_s = time.process_time()
-        if job.method == RANDOM:
-            found: Row = {"config": read_space(problem.space)[0].sample(Random(job.seed))}
-        elif job.method == BY_HAND:
-            found = {"config": problem.by_hand, "cost": 1.0}
-        else:
-            found = search(problem, epochs, job.method, job.trainings, job.seed)
-        found |= train(problem, epochs, found["config"], JUDGE_SEED + job.seed)
-        found["cpu_s"] = time.process_time() - started_s
-        file.with_suffix(".partial").write_text(json.dumps(found), encoding="utf-8")
+        file.with_suffix(".partial").write_text(json.dumps(compute()), encoding="utf-8")
         file.with_suffix(".partial").replace(file)
-        print(f"{file.stem}: {found['test']:.1f}%", flush=True)
+        print(f"{name}: done", flush=True)
     return dict(json.loads(file.read_text(encoding="utf-8")))
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Mapping
 from typing import Any, TypeAlias
 
@@ -14,6 +15,7 @@ from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValu
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
 from ripieno.orchestrator.runs.state_machine_factory import build_core
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import with_resident_outputs
 from ripieno.orchestrator.runtime.workers.work_item_execution import make_executor
 from ripieno.orchestrator.search.trial_settings_and_results import get_trial_defaults
 from ripieno.orchestrator.spec import Spec
@@ -27,6 +29,7 @@ VALIDATION = SAMPLES[Split.VALIDATION] * FORWARD
 SHORT_RUN_STEPS, SHORT_RUN_SAMPLES, CANDIDATES = 20, 256, 4  # the defaults of AutoHAS with short runs
 SUPERNET, SHORT_RUNS, ASHAS = "autohas, supernet", "autohas, short runs", ("asha", "asha, tuned, with tpe")
 DEFAULTS = "autohas, default settings"
+CONTINUED = "autohas, supernet, continued"
 MIN_SHARE = 0.8  # of a limit on FLOPs, which the models of all other searches must use
 TUNED = {"first": 1 / 27, "eta": 3, "startup": 5, "validation_samples": 256}  # `first` is a share of one training
 
@@ -51,10 +54,10 @@ def search(problem: Problem, epochs: float, method: str, trainings: float, seed:
         update = CANDIDATES * (SHORT_RUN_STEPS + SHORT_RUN_SAMPLES * FORWARD + sharing)
         options = {"updates": max(1, int((trainings - 1) * total / update))}
     if problem.limit:
-        options["cost"] = {"flops": problem.limit.flops, "limit": True}
+        options |= {"retrain": True, "cost": {"flops": problem.limit.flops, "limit": True}}
         if method != DEFAULTS:
             options["cost"]["min_share"] = MIN_SHARE
-    spec = _make_spec(problem, epochs, seed, method={"autohas": options}, confirm={"top": 1})
+    spec = make_spec(problem, epochs, seed, method={"autohas": options}, confirm={"top": 1})
     strategy, steps = next((run, steps) for run, steps in _run(spec) if run.final_selection.table.trials)
     policy = strategy.policy
     probs = {
@@ -62,6 +65,18 @@ def search(problem: Problem, epochs: float, method: str, trainings: float, seed:
         for number, one in enumerate(policy.decisions)
     }
     return {"config": strategy.final_selection.confirmation.configs[0], "cost": steps / total + 1, "policy": probs}
+
+
+def finish_search(problem: Problem, epochs: float, options: Row, seed: int) -> Row:
+    """Run AutoHAS to its end. Return its `config`, its model's `test` accuracy, and its `steps` and `cpu_s`."""
+    spec = make_spec(problem, epochs, seed, method={"autohas": options})
+    started_s, row = time.process_time(), Row()
+    for strategy, steps in _run(spec):
+        selection = strategy.final_selection
+        if selection.final is not None and not row:
+            row = {"cpu_s": time.process_time() - started_s, "steps": steps}
+    config = selection.table.trials[selection.chosen].config
+    return {**row, "config": config, "test": 100 * selection.final_metrics["test_accuracy"]}
 
 
 def _search_with_asha(problem: Problem, epochs: float, method: str, trainings: float, seed: int) -> Row:
@@ -75,7 +90,7 @@ def _search_with_asha(problem: Problem, epochs: float, method: str, trainings: f
             f"{problem.limit.formula} <= {problem.limit.flops}",
             f"{problem.limit.formula} >= {MIN_SHARE * problem.limit.flops}",
         ]
-    for strategy, steps in _run(_make_spec(problem, epochs, seed, trials=1000, confirm=None, **keys)):
+    for strategy, steps in _run(make_spec(problem, epochs, seed, trials=1000, confirm=None, **keys)):
         if steps > trainings * total:
             break
         if strategy.table.best(1):
@@ -87,9 +102,9 @@ def _search_with_asha(problem: Problem, epochs: float, method: str, trainings: f
 
 def train(problem: Problem, epochs: float, config: Config, seed: int) -> Row:
     """Train a configuration from scratch, and return its `validation` and `test` accuracy in percent."""
-    spec = _make_spec(problem, epochs, seed)
+    spec = make_spec(problem, epochs, seed)
     assert spec.search is not None
-    context, params = _make_context(spec), get_trial_defaults(spec.search).build_params(config)
+    context, params = make_context(spec), get_trial_defaults(spec.search).build_params(config)
     outputs, metrics = run_kind(
         "trial", {}, {**params, "number": 0, "start": 0, "end": epochs, "validation": 0}, context
     )
@@ -102,12 +117,13 @@ def train(problem: Problem, epochs: float, config: Config, seed: int) -> Row:
 
 def count_flops(problem: Problem, config: Config) -> float:
     """Return the FLOPs per sample of a configuration's model, as AutoHAS counts them."""
-    context = _make_context(_make_spec(problem, 1.0, 0))
+    context = make_context(make_spec(problem, 1.0, 0))
     model = context.task.model(**{name.removeprefix("model."): value for name, value in config.items()})
     return measure_costs(["flops"], model, context)["flops"]
 
 
-def _make_spec(problem: Problem, epochs: float, seed: int, **keys: Any) -> Spec:
+def make_spec(problem: Problem, epochs: float, seed: int, **keys: Any) -> Spec:
+    """Return the spec of a search on one worker, with these further keys."""
     section = {
         "workers": 1,
         "space": problem.space,
@@ -118,10 +134,11 @@ def _make_spec(problem: Problem, epochs: float, seed: int, **keys: Any) -> Spec:
         "learning_rate_schedule": {"name": "CosineAnnealingLR", "T_max": "100%"},
         "metric": "accuracy",
     }
-    return Spec.model_validate({"task": problem.task, "seed": seed, "search": section | keys})
+    return Spec.model_validate({"task": problem.task, "seed": seed, "search": {**section, **problem.keys, **keys}})
 
 
-def _make_context(spec: Spec) -> Context:
+def make_context(spec: Spec) -> Context:
+    """Return a worker's context, on one thread."""
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     return Context(load_task(spec.task, compute=spec.compute), spec.seed)
@@ -129,7 +146,8 @@ def _make_context(spec: Spec) -> Context:
 
 def _run(spec: Spec) -> Iterator[tuple[Any, float]]:
     """Run a search whose clock counts steps, and yield its strategy and that count after each result."""
-    steps, execute, core = 0.0, make_executor(MemoryValues(), _make_context(spec)), build_core(spec, ready=True)
+    steps, values, core = 0.0, MemoryValues(), build_core(spec, ready=True)
+    execute = with_resident_outputs(make_executor(values, make_context(spec)), values)
 
     def execute_and_count(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         nonlocal steps
@@ -146,5 +164,5 @@ def _count_steps(kind: str, params: Mapping[str, Any], metrics: Mapping[str, flo
         scoring = params["subnet"].get("scoring", {})
         return float(1 + FORWARD * scoring.get("count", 0) + scoring.get("batches", {}).get("steps", 0))
     if kind == "trial":
-        return metrics["samples"] / BATCH + (FORWARD * params["validation"] or VALIDATION)
+        return metrics["samples"] / int(params["batch_size"]) + (FORWARD * params["validation"] or VALIDATION)
     return metrics.get("steps", 0.0) + (FORWARD * SHORT_RUN_SAMPLES if kind == "candidate" else 0.0)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from typing import Any
 
@@ -109,17 +109,18 @@ class FlopsLimit:
     """The most FLOPs per sample. AutoHAS measures a model's FLOPs; ASHA needs their `formula` for a constraint."""
 
     flops: int
-    formula: str
+    formula: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """A task with its search space, and a network as a person would design it."""
+    """A task with its search space, and a network as a person would design it, and its own keys of `search`."""
 
     task: str
     space: Mapping[str, Any]
     by_hand: Mapping[str, Any]
     limit: FlopsLimit | None = None
+    keys: Mapping[str, Any] = field(default_factory=dict)
 
 
 def _for_each_block(**options: Any) -> dict[str, Any]:
