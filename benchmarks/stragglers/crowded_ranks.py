@@ -1,4 +1,4 @@
-"""Two DDP ranks, of which the second shares its core with busy processes; and the first rank alone."""
+"""Two DDP ranks whose cores are shared with busy processes; and the first rank alone."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ import json
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from functools import partial
 from itertools import cycle
 from pathlib import Path
@@ -18,13 +17,11 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.stragglers.crowded_cores import RANKS, SLOW_RANK, Crowding, crowd_core
 from benchmarks.stragglers.language_model import WORDS, LanguageModel, Texts
-from benchmarks.stragglers.timed_runs import pin_rank, share_core
+from benchmarks.stragglers.timed_runs import pin_rank
 from ripieno.cluster.forkserver import ForkServer
 
-RANKS = 2
-SLOW_RANK = 1
-BUSY_PROCESSES = 3
 BATCH_SIZE = 16
 LENGTH = 64
 SAMPLES = 1000 * BATCH_SIZE
@@ -37,20 +34,11 @@ def draw_samples(count: int) -> Tensor:
     return torch.randint(1, WORDS, (count, LENGTH + 1), generator=torch.Generator().manual_seed(0)).unfold(1, 2, 1)
 
 
-@contextmanager
-def crowd_core(rank: int) -> Iterator[None]:
-    """Run the busy processes if this is the slow rank. As its children, they share its core and scheduling group."""
-    with ExitStack() as stack:
-        for _ in range(BUSY_PROCESSES if rank == SLOW_RANK else 0):
-            stack.enter_context(share_core())
-        yield
-
-
-def measure_ddp(server: ForkServer, window_s: float) -> list[dict[str, Any]]:
-    """Return a row for DDP with the slow rank, and one for DDP without it."""
+def measure_ddp(server: ForkServer, crowding: Crowding) -> list[dict[str, Any]]:
+    """Return a row for DDP on both ranks and, if one is always slow, a row for DDP without it."""
     fork = partial(server.fork, f"{__name__}:run_rank", name="ddp", path=sys.path, environment=ENVIRONMENT)
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        ranks = [stack.enter_context(fork(json.dumps([rank, folder, window_s]))) for rank in range(RANKS)]
+        ranks = [stack.enter_context(fork(json.dumps([rank, folder, crowding]))) for rank in range(RANKS)]
         for rank in ranks:
             rank.wait()
         rows: list[dict[str, Any]] = json.loads(Path(folder, "rows.json").read_bytes())
@@ -58,15 +46,17 @@ def measure_ddp(server: ForkServer, window_s: float) -> list[dict[str, Any]]:
 
 
 def run_rank(argument: str) -> None:
-    rank, folder, window_s = json.loads(argument)
+    rank, folder, fields = json.loads(argument)
+    crowding = Crowding(*fields)
     pin_rank(rank)
     torch.set_num_threads(1)
     dist.init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=RANKS)
     fast = dist.new_group([0])
-    with crowd_core(rank):
-        rows = [{"system": "DDP", **_time_steps(dist.group.WORLD, window_s)}]
+    with crowd_core(rank, crowding):
+        rows = [{"system": "DDP", **_time_steps(dist.group.WORLD, crowding.window_s)}]
         if rank != SLOW_RANK:
-            rows.append({"system": "DDP without the slow rank", **_time_steps(fast, window_s)})
+            if crowding.has_slow_rank and not crowding.period_s:
+                rows.append({"system": "DDP without the slow rank", **_time_steps(fast, crowding.window_s)})
             Path(folder, "rows.json").write_text(json.dumps(rows))
         dist.barrier()
     dist.destroy_process_group()

@@ -13,7 +13,8 @@ from typing import Any
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from benchmarks.stragglers.crowded_ranks import BATCH_SIZE, LENGTH, RANKS, SAMPLES, crowd_core, draw_samples
+from benchmarks.stragglers.crowded_cores import RANKS, Crowding, crowd_core
+from benchmarks.stragglers.crowded_ranks import BATCH_SIZE, LENGTH, SAMPLES, draw_samples
 from benchmarks.stragglers.language_model import LanguageModel, Texts
 from benchmarks.stragglers.timed_runs import pin_rank
 from ripieno import Split, Task
@@ -59,7 +60,7 @@ class Window:
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         for closed in actions.closed:
             if self._warm_up_steps:
-                self._warm_up_steps -= closed.present == RANKS
+                self._warm_up_steps -= closed.present >= RANKS
                 self._start_s = closed.closed_s
             elif not self():
                 self.steps.append(closed)
@@ -71,32 +72,34 @@ class Window:
         """Do nothing: the engine loop polls the stop flag."""
 
 
-def measure_task(server: ForkServer, warm_up_steps: int, window_s: float, **options: object) -> dict[str, float]:
+def measure_task(server: ForkServer, crowding: Crowding, warm_up_steps: int, **options: object) -> dict[str, float]:
     """Return the throughput of the gradients that were used, and their mean number per step."""
-    window = Window(warm_up_steps, window_s)
+    window = Window(warm_up_steps, crowding.window_s)
     train = {"workers": RANKS, "batch_size": BATCH_SIZE, **options}
-    open_pool = partial(open_remote_pool, launcher=LocalProcesses(server), describe=_describe_pinned)
+    open_pool = partial(open_remote_pool, launcher=LocalProcesses(server), describe=partial(_describe_pinned, crowding))
     with tempfile.TemporaryDirectory() as folder:
         given = {"task": f"{__name__}:RandomTexts", "train": train, "state": folder, "tracking": {"enabled": False}}
         outcome = start(Spec.model_validate(given), open_pool=open_pool, observers=[window], stop=window)
     assert window(), outcome.reason
-    assert all(step.present == RANKS for step in window.steps), "a worker was lost"
+    assert all(step.present >= RANKS for step in window.steps), "a worker was lost"
     gradients = sum(step.arrived for step in window.steps)
     tokens = gradients * BATCH_SIZE * LENGTH
     return {"tokens/s": tokens / window.elapsed_s, "gradients per step": gradients / len(window.steps)}
 
 
-def _describe_pinned(started: Started, spec: Spec, endpoint: SessionCredentials) -> Iterator[Member]:
+def _describe_pinned(
+    crowding: Crowding, started: Started, spec: Spec, endpoint: SessionCredentials
+) -> Iterator[Member]:
     """Give each worker a core. The engine and the aggregator may use both."""
     members = list(describe_members(started, spec, endpoint))
     yield from (member for member in members if member.is_aggregator)
     for rank, member in enumerate(member for member in members if not member.is_aggregator):
-        argument = json.dumps([rank, member.entry, member.argument])
+        argument = json.dumps([rank, crowding, member.entry, member.argument])
         yield replace(member, entry=f"{__name__}:run_pinned", argument=argument)
 
 
 def run_pinned(argument: str) -> None:
-    rank, entry, own_argument = json.loads(argument)
+    rank, crowding, entry, own_argument = json.loads(argument)
     pin_rank(rank)
-    with crowd_core(rank):
+    with crowd_core(rank, Crowding(*crowding)):
         resolve_name(entry)(own_argument)

@@ -23,6 +23,15 @@ PLAIN = "plain"
 OURS = "rebatch"
 PEER = "batch_rebalance"
 
+SPIN = """
+import os, sys, time
+parent, period_s, turn = map(float, sys.argv[1:])
+while os.getppid() == parent:
+    now_s = time.monotonic()
+    if period_s and now_s // period_s % 2 != turn:
+        time.sleep(period_s - now_s % period_s)
+"""
+
 
 def pin_rank(rank: int) -> None:
     """Pin this rank before its threads start. A waiting rank would otherwise lend its core to the other."""
@@ -36,10 +45,10 @@ def connect_pinned() -> None:
 
 
 @contextmanager
-def share_core() -> Iterator[None]:
-    """Run a busy process on this rank's core."""
-    spin = f"import os\nwhile os.getppid() == {os.getpid()}: pass"
-    with subprocess.Popen([sys.executable, "-c", spin]) as neighbor:
+def share_core(period_s: float = 0.0, turn: int = 0) -> Iterator[None]:
+    """Run a busy process on this rank's core. With `period_s`, it is busy only in the even or the odd periods."""
+    command = [sys.executable, "-S", "-c", SPIN, str(os.getpid()), str(period_s), str(turn)]
+    with subprocess.Popen(command) as neighbor:
         try:
             yield
         finally:

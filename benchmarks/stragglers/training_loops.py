@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
 import sys
+import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from pathlib import Path
@@ -15,6 +18,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from ripieno.distributed import balance
+
+ROOT = Path(__file__).parents[2]
 
 
 def train_unbalanced(
@@ -41,6 +46,27 @@ def train_balanced(
 
 def _connect_by_gloo() -> None:
     dist.init_process_group("gloo")
+
+
+def launch_ranks(module: str, ranks: int, **options: object) -> list[dict[str, Any]]:
+    """Run a module of this package, which calls `run_rank`, under torchrun. Return its rows."""
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder) / "rows.json"
+        torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+        command = [
+            *torchrun,
+            f"--nproc-per-node={ranks}",
+            "-m",
+            f"{__package__}.{module}",
+            json.dumps(options),
+            str(file),
+        ]
+        environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo"}
+        done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise RuntimeError(f"{module} failed:\n{done.stderr}")
+        rows: list[dict[str, Any]] = json.loads(file.read_text())
+        return rows
 
 
 def run_rank(measure: Callable[..., Sequence[dict[str, Any]]], connect: Callable[[], None] = _connect_by_gloo) -> None:
