@@ -30,5 +30,6 @@ def build_core(spec: Spec, quorum: Quorum | None = None, *, ready: bool = False)
         independent=section.independent,
         whole_rounds=behaviors.measures_round_tails(spec.behavior),
         forgets_first_step=behaviors.forgets_first_step_time(spec.behavior),
+        follows_stragglers=behaviors.follows_moving_stragglers(spec.behavior),
         common_inputs=PREVIOUS if spec.previous else None,
     )

@@ -22,6 +22,11 @@ from msgspec import Struct
 OVERLAP_BYTES = 1 << 21
 """From this size, a gradient is announced at the start of its backward pass. A smaller one fills too few buckets."""
 
+PROGRESS_S = 0.04
+PROGRESS_S_PER_MEMBER = 0.001
+PROGRESS_VOTES = 12
+"""Votes that may lead to a take-over come at most this often per step, and take about 1% of a member's time."""
+
 
 class Rule(NamedTuple):
     """The condition for ending a step's wait.
@@ -31,6 +36,8 @@ class Rule(NamedTuple):
         deadline_s: Seconds into the step after which `at_least` members are enough.
         backups: The ranks that are counted only if they are in time.
         awaits_retries: Wait for every retry, even past the deadline.
+        takes_over: Return whether members that are done should stop waiting, and compute what is outstanding. The
+            others then vote regularly while they compute.
     """
 
     wait_for: int
@@ -38,6 +45,10 @@ class Rule(NamedTuple):
     at_least: int = 1
     backups: frozenset[int] = frozenset()
     awaits_retries: bool = True
+    takes_over: Callable[[Sequence[Ballot]], bool] | None = None
+
+    def ends_wait(self, ballots: Sequence[Ballot]) -> bool:
+        return is_met(ballots) or (self.takes_over is not None and self.takes_over(ballots))
 
 
 class Gradient(NamedTuple):
@@ -143,12 +154,20 @@ class Part(NamedTuple):
         total: The number of micro-batches of all ranks.
         absent: The ranks that the plan gives none.
         origin: The number of the epoch, and of the step's first micro-batch in it. All ranks must have the same.
+        costs: The planned cost of each of these batches. Empty if they must not be taken over early.
+        speed, jump_factor: From the plan's `SpeedEstimate`.
+        done, done_s: The number of these batches that it has computed, and the time that they took.
     """
 
     batches: tuple[int, ...]
     total: int
     absent: tuple[int, ...]
     origin: tuple[int, int] = (0, 0)
+    costs: tuple[float, ...] = ()
+    speed: float = 1.0
+    jump_factor: float = inf
+    done: int = 0
+    done_s: float = 0.0
 
 
 class Wish(IntEnum):
@@ -233,6 +252,7 @@ class Votes(ABC):
         voted_s: When the latest vote ended.
         missed: The ranks that had begun a pass of this step when it was dropped.
         stalled: Those of them whose pass had been counted at first.
+        late: What `take_late` will return.
     """
 
     def __init__(self) -> None:
@@ -242,12 +262,12 @@ class Votes(ABC):
         self.opened_s = self.met_s = self.voted_s = self.read_clock_s()
         self.missed: set[int] = set()
         self.stalled: set[int] = set()
-        self._late: list[LateGradient] = []
+        self.late: list[LateGradient] = []
 
     def take_late(self) -> Sequence[LateGradient]:
         """Return the dropped passes whose end the votes have reported since the last call."""
-        late = self._late
-        self._late = []
+        late = self.late
+        self.late = []
         return late
 
     def poll(self, wait_for: int) -> None:
@@ -305,6 +325,10 @@ class Votes(ABC):
                 return confirmed
             rule = Rule(self.size, 0.0 if skips_stalled else inf)
 
+    def _choose_progress_s(self, usual_wait_s: float) -> float:
+        """Return the time between two votes of a rule that takes over."""
+        return max(usual_wait_s / PROGRESS_VOTES, PROGRESS_S + PROGRESS_S_PER_MEMBER * self.size)
+
     def _list_ready(self) -> Counted:
         found = ((rank, gradient) for rank, ballot in enumerate(self.ballots) for gradient in ballot.ready)
         return sorted(found, key=lambda item: item[1].batch)
@@ -315,7 +339,7 @@ class Votes(ABC):
         self.voted_s = self.read_clock_s()
         for rank, ballot in enumerate(ballots):
             if ballot.late:
-                self._late += [LateGradient(rank, gradient, self.voted_s) for gradient in ballot.late]
+                self.late += [LateGradient(rank, gradient, self.voted_s) for gradient in ballot.late]
         self.stopping = any(ballot.stopping for ballot in ballots)
         return len({ballot.checksum for ballot in ballots} - {None}) <= 1
 
@@ -330,7 +354,7 @@ class Votes(ABC):
 
     @abstractmethod
     def _vote_until_met(self, rule: Rule, active: int) -> None:
-        """Vote until `is_met`."""
+        """Vote until the rule ends the wait."""
 
     @abstractmethod
     def _vote_finally(self, rule: Rule) -> None:

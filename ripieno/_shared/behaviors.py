@@ -351,6 +351,15 @@ allows_rough_mean_norm = _since(6)
 
 # -- Version 7: train --------------------------------------------------------------------------------------------------
 
+follows_moving_stragglers = _since(7)
+"""If delays last, `dynamic` takes the first gradients instead of naming the slow workers, and decides again at once."""
+
+follows_speed_jumps = _since(7)
+"""`train.balance` adopts a jump of a worker's speed within a few steps."""
+
+takes_over_early = _since(7)
+"""With `train.balance`, workers that are done compute the batches of a late one if that is faster than waiting."""
+
 # -- Version 7: federate -----------------------------------------------------------------------------------------------
 
 # -- Version 7: search -------------------------------------------------------------------------------------------------

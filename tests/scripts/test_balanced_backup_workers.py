@@ -63,6 +63,16 @@ def test_others_repeat_the_batches_of_a_stalled_rank_which_then_gets_empty_steps
     assert results[rank]["own"][step + 1] == []
 
 
+@pytest.mark.parametrize("options", [case("small"), case("overlapped backward", SOAK, ballast=True, tokens=True)])
+def test_ranks_that_are_done_take_over_from_one_that_has_become_slow(tmp_path, options):
+    options |= {"epochs": 3, "pass_s": 0.1, "slowdown": (1, 8)}
+    results = train(tmp_path, "backups:train", 3, **options)
+    assert_matches_ddp(results, **options)
+    assert len(results[0]["own"][8]) + len(results[2]["own"][8]) == 12
+    assert len(results[1]["own"][8]) == 1  # a stall's deadline would have let it begin a second batch
+    assert results[0]["speeds"][1] < 0.5
+
+
 def test_without_accumulation_the_quorum_skips_and_each_batch_is_still_used(tmp_path):
     results = train(tmp_path, "backups:train", 3, accumulate=1, quorum=2, faults={"slow": 2}, pass_s=0.05, samples=60)
     assert_identical(results)

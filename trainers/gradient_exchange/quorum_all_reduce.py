@@ -11,7 +11,7 @@ from time import perf_counter
 
 import msgspec
 
-from ripieno._shared.ballots import Ballot, Gradient, Position, Rule, Votes, is_met
+from ripieno._shared.ballots import Ballot, Gradient, Position, Rule, Votes
 from ripieno.trainers.errors import BackwardTimeout, ReplicasDiffer
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.process_group import Group
@@ -185,6 +185,7 @@ class QuorumAllReduce(Votes):
     def _vote_until_met(self, rule: Rule, active: int) -> None:
         is_backup = self.group.rank in rule.backups
         is_needed = not is_backup and rule.wait_for >= active - len(rule.backups)
+        max_wait_s = min(self._choose_progress_s(self._usual_wait_s) if rule.takes_over else inf, MAX_SILENCE_S)
         wait_s = 0.0
         while True:
             elapsed_s = perf_counter() - self.opened_s
@@ -192,9 +193,9 @@ class QuorumAllReduce(Votes):
             if is_needed and elapsed_s < rule.deadline_s:
                 wait_s = rule.deadline_s - elapsed_s
             with self._changed:
-                self._changed.wait_for(lambda: not self._list_pending(), min(wait_s, MAX_SILENCE_S))
+                self._changed.wait_for(lambda: not self._list_pending(), min(wait_s, max_wait_s))
             self._vote(rule)
-            if is_met(self.ballots):
+            if rule.ends_wait(self.ballots):
                 return
             wait_s = poll_s
 

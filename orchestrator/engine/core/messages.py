@@ -449,6 +449,7 @@ class Evidence(NamedTuple):
             step). Empty in runs of behavior 1.
         retries: The latest batches that were computed twice. None unless rounds wait for discarded batches.
         forgets_first_step: Deadlines should not rest on the first step, which may compile. False before behavior 5.
+        follows_stragglers: A straggler that moves should be followed within a few steps. False before behavior 7.
     """
 
     round: int
@@ -466,6 +467,7 @@ class Evidence(NamedTuple):
     tails_s: Sequence[float] = ()
     retries: Sequence[Retry] | None = None
     forgets_first_step: bool = False
+    follows_stragglers: bool = False
 
 
 class Decision(NamedTuple):

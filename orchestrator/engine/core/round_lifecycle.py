@@ -109,6 +109,7 @@ def _decide(round_: Round, state: State, strategy: Strategy, quorum: Quorum) -> 
         history.tails_s or (),
         history.retries,
         history.forgets_first_step,
+        history.follows_stragglers,
     )
     decision = quorum.decide(Evidence(number, round_.opened_s, now_s, eligible, present, arrived, *shown))
     if decision.memory is not None or decision.deadline_s is not None:  # it rests on estimates

@@ -72,7 +72,7 @@ class Core:
         preparation: Parameters of the PREPARE work item, by role. Other roles are ready at once.
         independent: See `FailureTracker`.
         whole_rounds: Measure `Evidence.tails_s` for the quorum.
-        forgets_first_step: See `Evidence`.
+        forgets_first_step, follows_stragglers: See `Evidence`.
         common_inputs: Inputs that are added to all work but control work when it is sent. The strategy never sees them.
     """
 
@@ -89,6 +89,7 @@ class Core:
         independent: bool = False,
         whole_rounds: bool = True,
         forgets_first_step: bool = True,
+        follows_stragglers: bool = True,
         common_inputs: Mapping[str, Ref] | None = None,
     ) -> None:
         self.common_inputs, self.choices = common_inputs or {}, Choices()
@@ -97,6 +98,7 @@ class Core:
         self.state = State(seed, min_workers, workers, patience_s, patience_ends_s=patience_s, failure_tracker=tracker)
         self.state.history.tails_s = [] if whole_rounds else None
         self.state.history.forgets_first_step = forgets_first_step
+        self.state.history.follows_stragglers = follows_stragglers
         self.state.history.retries = [] if strategy.waits_for_retries else None
 
     def handle(self, batch: EventBatch) -> Actions:

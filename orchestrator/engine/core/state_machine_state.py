@@ -61,6 +61,7 @@ class History(Struct):
     retries: list[Retry] | None = None  # see `Evidence`
     unpaired: dict[int, tuple[str, float]] = {}  # the one finished computation of recently discarded batches
     forgets_first_step: bool = False  # see `Evidence`
+    follows_stragglers: bool = False  # likewise
 
     def time_discarded(self, key: int, worker: str, duration_s: float, *, is_retry: bool) -> None:
         """Record one of the two computations of a discarded batch, which have the same key and end in any order."""

@@ -221,7 +221,7 @@ class VirtualLease:
         faults = self._cluster.faults
         step_faults = self._cluster.step_faults
         started_s = max(votes.now_s, votes.members[rank].free_s)
-        duration_s = self._draw_seconds("gradient", rank, work.id, Draw.DURATION)
+        duration_s = self._draw_seconds("gradient", rank, work.id, Draw.DURATION, started_s)
         if self._happens(faults.slow, work.id, Draw.SLOW):
             duration_s *= faults.slow_factor
         if self._happens(max(faults.crash, step_faults.crash_before_sum), work.id, Draw.CRASH):
@@ -380,5 +380,6 @@ class VirtualLease:
     def _draw_rank(self, key: int) -> int:
         return int(self._draw(key, Draw.MEMBER) * len(self._leases))
 
-    def _draw_seconds(self, kind: str, rank: int, key: int, draw: Draw) -> float:
-        return self._cluster.latency.seconds(kind, self._numbers[rank], self.votes.now_s, self._draw(key, draw))
+    def _draw_seconds(self, kind: str, rank: int, key: int, draw: Draw, started_s: float = 0.0) -> float:
+        at_s = max(started_s, self.votes.now_s)
+        return self._cluster.latency.seconds(kind, self._numbers[rank], at_s, self._draw(key, draw))

@@ -188,10 +188,16 @@ class VirtualVotes(Votes):
                 self._look_ahead(member, rule, rank in rule.backups) for rank, member in enumerate(self.members)
             ]
             index = bisect_left(future_s, True, key=partial(self._would_be_met, outlooks, rule))
-            self.advance(future_s[index] if index < len(future_s) else inf)
+            met_s = future_s[index] if index < len(future_s) else inf
+            self.advance(min(met_s, self._find_progress_vote_s(outlooks)) if rule.takes_over else met_s)
             self._vote(rule)
-            if is_met(self.ballots):  # not if a pass has turned out to fail
+            if rule.ends_wait(self.ballots):  # not if a pass has turned out to fail
                 return
+
+    def _find_progress_vote_s(self, outlooks: Sequence[Outlook]) -> float:
+        """Return the time of the next vote that could lead to a take-over, for which some member must be done."""
+        first_s = min((outlook.done_s for outlook in outlooks if outlook.done_s > -inf), default=self.now_s)
+        return max(first_s, self.now_s + self._choose_progress_s(self.now_s - self.opened_s))
 
     def _look_ahead(self, member: VirtualMember, rule: Rule, is_backup: bool) -> Outlook:
         done_s = retried_s = -inf

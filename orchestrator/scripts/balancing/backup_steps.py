@@ -5,7 +5,7 @@ of earlier steps, which are equal on all ranks. A step with a fixed global batch
 
 1. `plan_steps` divides the micro-batches, and `take_work` hands this rank's to the `Epoch`.
 2. The last backward pass offers the gradient, with the metrics from `describe_part`.
-3. If a rank has stalled or is lost, `StepDriver.reassign_parts` deals its micro-batches. They arrive in `take_extra`,
+3. If a rank is far behind or lost, `StepDriver.reassign_parts` deals its micro-batches. They arrive in `take_extra`,
    and `take_work` goes on with them.
 4. Once the gradients cover the global batch, they are summed, and `take_result` gets all ranks' metrics.
 """
@@ -209,6 +209,8 @@ class FixedSteps(BackupSteps):
                 replica.count_samples(len(batch.indices))
                 work = Work(batch, division.weigh(batch), len(self._queue), is_plain, self._has_taken_over)
                 yield self._begin_pass(work)
+                if work.following:
+                    replica.rank.steps.count_pass()
             else:
                 replica.finish_step()
 
@@ -237,10 +239,12 @@ class FixedSteps(BackupSteps):
         """Update the speeds, and leave the ranks that were not in time out of the next plan."""
         findings = self.state.findings
         in_time = {rank for rank in result.begun if not self.division.parts[rank]} | result.counted.keys()
-        findings.behind = [rank for rank in result.ranks if rank not in in_time]
+        findings.behind = [rank for rank in result.ranks if rank not in in_time and rank not in result.caught_up]
         timings = {
             rank: _read_timing(self.index, metrics) for rank, metrics in result.counted.items() if "busy_s" in metrics
         }
+        if result.projected_s:
+            timings = {rank: Timing(self.index, time_s, 0.0) for rank, time_s in result.projected_s.items()}
         if findings.steps:  # the first step is slowed by checks and warm-up
             self.state.observe(self.division, timings)
         super().take_result(result)
@@ -275,6 +279,9 @@ class FixedSteps(BackupSteps):
             total=sum(map(len, self.division.parts)),
             absent=tuple(rank for rank, part in enumerate(self.division.parts) if not part),
             origin=(dealer.passes, dealer.iterations * self.state.world_size),
+            costs=() if self.state.keeps_plan else tuple(self.state.price([batch]) for batch in self.planned),
+            speed=self.state.findings.estimate.speeds[self.state.rank],
+            jump_factor=self.state.findings.estimate.jump_factor,
         )
 
     def _list_following(self) -> Iterator[Batch]:

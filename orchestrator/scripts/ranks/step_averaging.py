@@ -42,6 +42,8 @@ class StepResult(NamedTuple):
         pause: The number of the latest admission of new ranks that the engine has asked for.
         local_states: The state of each rank's own objects.
         wish: What the ranks do for their automatic checkpoints before the next step.
+        projected_s: After an early take-over, the seconds that each rank would have needed for its own part.
+        caught_up: The ranks whose pass that take-over has dropped, and that have ended it since.
     """
 
     mean: QueuedMean
@@ -53,6 +55,8 @@ class StepResult(NamedTuple):
     pause: int
     local_states: Mapping[int, bytes]
     wish: Wish = Wish.NOTHING
+    projected_s: Mapping[int, float] = {}
+    caught_up: Collection[int] = ()
 
 
 class OpenStep(NamedTuple):

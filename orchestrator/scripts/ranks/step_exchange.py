@@ -27,7 +27,7 @@ from ripieno.orchestrator.scripts.ranks.step_averaging import ExchangedModel, Op
 from ripieno.orchestrator.train.backup_workers.dynamic_backup_workers import Dynamic
 from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Full, Static
 from ripieno.orchestrator.train.backup_workers.fixed_batch_deadline import FixedBatchDeadline
-from ripieno.orchestrator.train.strategy.batch_coverage import ExtraWork
+from ripieno.orchestrator.train.strategy.batch_coverage import ExtraWork, read_script_parts
 from ripieno.orchestrator.train.strategy.script_messages import name_rank
 from ripieno.orchestrator.train.strategy.step_driver import StepClock, StepDriver, StepRecord
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
@@ -178,6 +178,15 @@ class StepExchange:
             counts = {rank: other.count[1] for rank, other in self.list_positions().items() if other.count[0] == step}
         return counts | {state.rank: count}
 
+    def count_pass(self) -> None:
+        """Tell the other ranks that this one has computed one more micro-batch of its part."""
+        position = self._state.position
+        with self._state.changed:
+            if position.part is not None and not self.results:
+                position.part = position.part._replace(
+                    done=position.part.done + 1, done_s=perf_counter() - self._began_s
+                )
+
     def sit_out(self, *, counts_as_zero: bool) -> None:
         """Give up the script's next step, even if it has begun."""
         position = self._state.position
@@ -304,7 +313,7 @@ class StepExchange:
             self._waits_for_all = reason is not None or _counts_all(quorum, ranks)
             sum_counted = partial(self._average, averaging, votes, driver, require_current, part is not None)
             if part is not None:
-                rule = rule._replace(backups=absent)
+                rule = driver.watch_parts(rule._replace(backups=absent), partial(read_script_parts, step=step))
                 take_over = partial(self._take_over, votes, driver, part.total, require_current)
                 counted = votes.reduce(rule, group.size, sum_counted, confirms=True, replace=take_over)
             elif not (counted := votes.reduce(rule, group.size, sum_counted, confirms=True)):
@@ -421,6 +430,11 @@ class StepExchange:
             if member == votes.group.rank:
                 step.gradient.timeout_s = driver.choose_stall_s(gradient, counted)
         result = averaging.average(step, counted, is_fixed=is_fixed)
+        if projected_s := driver.take_over.project_parts(votes.late):
+            result = result._replace(
+                projected_s={result.ranks[member]: time_s for member, time_s in projected_s.items()},
+                caught_up=[result.ranks[late.rank] for late in votes.late if late.gradient.step == step.number],
+            )
         with self._state.changed:
             require_current()
             self._unconfirmed = result

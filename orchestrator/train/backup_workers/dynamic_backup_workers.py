@@ -16,9 +16,10 @@ from msgspec import Meta, convert
 from ripieno.orchestrator.engine.core.messages import Decision, Evidence, Json
 from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
 from ripieno.orchestrator.train.backup_workers.gradient_noise_estimation import estimate_variance
+from ripieno.orchestrator.train.backup_workers.lasting_delays import count_lasting_stragglers
 from ripieno.orchestrator.train.backup_workers.loss_and_gradient_norms import Step, read_step
 from ripieno.orchestrator.train.backup_workers.round_time_estimates import RoundTimes
-from ripieno.orchestrator.train.backup_workers.round_time_monte_carlo import estimate_round_times
+from ripieno.orchestrator.train.backup_workers.round_time_monte_carlo import EVERY_K_UP_TO, estimate_round_times
 from ripieno.orchestrator.train.backup_workers.worker_contention_detection import Contention
 from ripieno.orchestrator.train.backup_workers.worker_speed_and_batch_cost import Causes, find_causes
 
@@ -98,6 +99,7 @@ class Dynamic:
 
     If rounds wait for discarded batches, it takes the first k only once retries have shown that delays do not follow
     the batches. Otherwise it waits for all but the slow workers. Each round then has a deadline; see `find_causes`.
+    If delays last, it takes the first gradients of whichever workers are fast; see `count_lasting_stragglers`.
 
     It waits for all workers until it has a gradient variance and timings for half of them. The first round waits at
     most twice the first arrival time, but for at least half of the workers. Steps with missing or non-finite signals
@@ -145,8 +147,8 @@ class Dynamic:
         now = past if past.round == evidence.round else self._observe_step(past, evidence)
         if now.step is None and now.first == evidence.round:
             return now.decide_first_round(evidence)
-        if evidence.retries is not None and now is not past and _are_times_stale(now, evidence):
-            now = replace(now, causes=find_causes(evidence))
+        if evidence.retries is not None and now is not past:
+            now = _refresh_causes(now, evidence)
         decision = self._choose(now, evidence)
         return decision if now.causes is None else _skip_stalled(decision, now.causes.deadline_s, evidence)
 
@@ -169,6 +171,7 @@ class Dynamic:
             decision = _skip_only_where_it_pays(
                 _maximize_throughput(times), now.causes, evidence.round - now.probed, times
             )
+            decision = _skip_lasting_stragglers(decision, now.stragglers, times)
             now = replace(now, probed=evidence.round) if decision.wait_for + len(decision.backups) < n else now
         if for_epochs:
             decision, contention = now.contention.check(decision, evidence, times)
@@ -187,6 +190,27 @@ class Dynamic:
         variance = fmean(variances) if variances else 0.0
         noise_floor = Progress(step, variance, 0.0).noise_floor(step.k)
         return replace(now, step=step, variances=variances, losses=past.losses.after(step.loss, noise_floor))
+
+
+def is_skipping_stragglers(memory: Json) -> bool:
+    """Return whether the decision with this memory of `Dynamic` skips lasting stragglers, and so is no probe."""
+    return isinstance(memory, Mapping) and bool(memory.get("stragglers"))
+
+
+def _refresh_causes(past: _Memory, evidence: Evidence) -> _Memory:
+    is_stale = _are_times_stale(past, evidence)
+    now = replace(past, causes=find_causes(evidence)) if is_stale else past
+    if evidence.follows_stragglers and now.causes and (is_stale or evidence.present <= EVERY_K_UP_TO):
+        now = replace(now, stragglers=count_lasting_stragglers(evidence, now.causes, past.stragglers))
+    return now
+
+
+def _skip_lasting_stragglers(decision: Decision, stragglers: int, times: RoundTimes) -> Decision:
+    """Take the first gradients instead of naming backups, since a name is wrong as soon as the straggler moves."""
+    if not stragglers:
+        return decision
+    k = max(times.n - stragglers, 1)
+    return Decision(k, f"{stragglers} of {times.n} workers are slow at present, so the first gradients are used")
 
 
 def _maximize_throughput(times: RoundTimes) -> Decision:
@@ -267,6 +291,7 @@ class _Memory:
         times: T(k), estimated `times_age` rounds ago.
         wait_for: The latest decision.
         probed: The latest round that did not wait for a worker of normal speed.
+        stragglers: The number of workers with a lasting delay.
     """
 
     losses: LossHistory
@@ -280,6 +305,7 @@ class _Memory:
     contention: Contention = field(default_factory=Contention)
     causes: Causes | None = None
     probed: int = 0
+    stragglers: int = 0
 
     def decide_first_round(self, evidence: Evidence) -> Decision:
         """Decide the first round, for which no timings exist."""
@@ -310,6 +336,7 @@ class _Memory:
             "contention": self.contention.to_json(),
             "causes": self.causes and [list(self.causes.slow_workers), *self.causes[1:]],
             "probed": self.probed,
+            **({"stragglers": self.stragglers} if self.stragglers else {}),
         }
 
     @classmethod
@@ -330,6 +357,7 @@ class _Memory:
             contention=Contention.from_json(past.get("contention")),
             causes=convert(past.get("causes"), Causes | None),
             probed=past.get("probed", 0),
+            stragglers=past.get("stragglers", 0),
         )
 
 

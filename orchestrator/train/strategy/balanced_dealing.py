@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ripieno._shared.ballots import Counted, Gradient
+from ripieno._shared.ballots import Ballot, Counted, Gradient
 from ripieno._shared.pass_planning.step_planning import plan_step
 from ripieno.orchestrator.engine.core.messages import COST
 from ripieno.orchestrator.runtime.strategy.batch_assignment import Blocks
+from ripieno.orchestrator.train.balancing.early_take_over import PartProgress, measure_busy_s
 from ripieno.orchestrator.train.balancing.speed_estimation import SpeedEstimate
 from ripieno.orchestrator.train.strategy.block_dealing import Share
 
@@ -31,12 +32,14 @@ class BalancedDealer:
     Args:
         members: The workers, in order of rank.
         prefetch: The number of blocks that each worker loads ahead.
+        follows_jumps: See `SpeedEstimate`.
     """
 
-    def __init__(self, members: Sequence[str], prefetch: int) -> None:
+    def __init__(self, members: Sequence[str], prefetch: int, *, follows_jumps: bool) -> None:
         self._members = members
         self._prefetch = prefetch
-        self._estimate = SpeedEstimate.start(len(members))
+        self._estimate = SpeedEstimate.start(len(members), follows_jumps=follows_jumps)
+        self._parts: dict[int, list[int]] = {}  # the planned blocks of the open step, by rank
         self._has_costs = True  # until the task has said that it gives none
         self._tables: dict[int, Costs] = {}  # by epoch
 
@@ -60,6 +63,7 @@ class BalancedDealer:
         upcoming = self._list_next(blocks, gradients)
         plan = self._plan(upcoming[:gradients], ranks, blocks.per_epoch)
         following = self._plan(upcoming[gradients:], ranks, blocks.per_epoch)
+        self._parts = dict(zip(ranks, plan, strict=True))
         shares = {}
         for rank, own, later in zip(ranks, plan, following, strict=True):
             for position, block in enumerate(own):
@@ -67,11 +71,27 @@ class BalancedDealer:
                 shares[block] = Share(self._members[rank], block == own[-1], ahead)
         return [shares[block] for block in upcoming[:gradients]]
 
-    def observe(self, counted: Counted, per_epoch: int) -> None:
-        """Update the speeds with the gradients of a step."""
+    def read_parts(self, ballots: Sequence[Ballot], per_epoch: int) -> list[PartProgress]:
+        """Return the members' progress. Each block has a gradient of its own, so a take-over keeps the ready ones."""
+        estimate = self._estimate
+        jump_factor = estimate.jump_factor
+        parts = []
+        for rank, ballot in enumerate(ballots):
+            costs = [self._get_costs(block, per_epoch)[estimate.measure] for block in self._parts.get(rank, ())]
+            done = len(ballot.ready) if ballot.pending else len(costs)
+            done_s = max((gradient.ready_s for gradient in ballot.ready), default=0.0) if ballot.pending else 0.0
+            speed = estimate.speeds[rank]
+            parts.append(PartProgress(costs, done, done, speed, jump_factor, measure_busy_s(ballot), done_s))
+        return parts
+
+    def observe(self, counted: Counted, per_epoch: int, projected_s: Mapping[int, float]) -> None:
+        """Update the speeds with the gradients of a step or, after an early take-over, the times of the whole parts."""
         seconds = np.zeros(len(self._members))
         costs = np.zeros((len(self._members), len(self._get_costs(counted[0][1].batch, per_epoch))))
-        for rank, gradient in counted:
+        for rank, time_s in projected_s.items():
+            seconds[rank] = time_s
+            costs[rank] = np.sum([self._get_costs(block, per_epoch) for block in self._parts[rank]], axis=0)
+        for rank, gradient in () if projected_s else counted:
             seconds[rank] += gradient.duration_s + gradient.metrics.get("backward_s", 0.0)
             costs[rank] += self._get_costs(gradient.batch, per_epoch)
         self._estimate = self._estimate.observe(seconds.tolist(), *costs.T.tolist())

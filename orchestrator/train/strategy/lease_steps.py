@@ -100,7 +100,8 @@ class LeaseSteps:
         self._busy = set(terms.busy)
         self._driver = history.driver = history.driver or _make_driver(terms)
         if terms.collective.balances and history.balancer is None:
-            history.balancer = BalancedDealer(terms.members, terms.settings.prefetch)
+            follows_jumps = behaviors.follows_speed_jumps(terms.settings.behavior)
+            history.balancer = BalancedDealer(terms.members, terms.settings.prefetch, follows_jumps=follows_jumps)
         self._driver.times = terms.state.exchange
         gradients = max(len(terms.members), terms.settings.workers if terms.settings.shared else 0)
         self._reporter = StepReporter(self.report, started_s, gradients)
@@ -202,6 +203,13 @@ class LeaseSteps:
 
     def choose_rule(self, votes: Votes) -> Rule:
         """Return the rule of the open step. It may take a vote, and it does not change the report."""
+        rule = self._ask_driver(votes)
+        balancer = self._history.balancer
+        if balancer is None or not behaviors.takes_over_early(self.terms.settings.behavior):
+            return rule
+        return self._driver.watch_parts(rule, partial(balancer.read_parts, per_epoch=self.state.blocks.per_epoch))
+
+    def _ask_driver(self, votes: Votes) -> Rule:
         driver = self._driver
         step = self.state.step + 1
         active = self.active
@@ -310,7 +318,8 @@ class LeaseSteps:
                 self._done[rank] += 1
                 self._fastest_s[rank] = min(self._fastest_s[rank], gradient.duration_s)
         if self._history.balancer is not None:
-            self._history.balancer.observe(record.counted, self.state.blocks.per_epoch)
+            projected_s = self._driver.take_over.project_parts(record.late)
+            self._history.balancer.observe(record.counted, self.state.blocks.per_epoch, projected_s)
         elif self.terms.settings.shared:
             for rank, gradient in record.counted:
                 self.state.exchange.gradient_s[self.terms.members[rank]] = gradient.duration_s
@@ -383,4 +392,5 @@ def _make_driver(terms: Terms) -> StepDriver:
         skips_stalled=collective.skips_stalled,
         is_batch_fixed=terms.settings.shared is not None,
         forgets_first_step=behaviors.forgets_first_step_time(terms.settings.behavior),
+        follows_stragglers=behaviors.follows_moving_stragglers(terms.settings.behavior),
     )

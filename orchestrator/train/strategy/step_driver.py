@@ -4,7 +4,8 @@ Every member of a process group runs a copy of the driver on the same ballots, s
 
 1. `recall` returns the previous rule while that holds. Otherwise the members vote, and `decide` asks the quorum.
 2. The members vote until the rule is met. If the global batch is fixed, others then take over what is missing:
-   `reassign_gradients` deals the gradients of a lease, and `reassign_parts` the micro-batches of a script.
+   `reassign_gradients` deals the gradients of a lease, and `reassign_parts` the micro-batches of a script. With a
+   plan of each member's part, `watch_parts` lets them do so as soon as that is faster than waiting.
 3. They sum the counted gradients. `choose_stall_s` limits the wait for each.
 4. `record` takes the step's times, and returns its record for the engine.
 
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping, Sequence
+from functools import partial
 from math import ceil, inf
 from statistics import fmean
 from typing import NamedTuple
@@ -32,15 +34,19 @@ from ripieno.orchestrator.engine.core.messages import (
 )
 from ripieno.orchestrator.engine.core.round_lifecycle import ROUNDS
 from ripieno.orchestrator.engine.core.state_machine_state import ROUND_TRIPS, TAILS, History
-from ripieno.orchestrator.train.backup_workers.dynamic_backup_workers import Dynamic
+from ripieno.orchestrator.train.backup_workers.dynamic_backup_workers import OVERRUN, Dynamic, is_skipping_stragglers
 from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Full, Static
 from ripieno.orchestrator.train.backup_workers.fixed_batch_deadline import FixedBatchDeadline
+from ripieno.orchestrator.train.balancing.early_take_over import EarlyTakeOver, ReadParts
 from ripieno.orchestrator.train.strategy.batch_coverage import TakeOver, assign_missing, deal_missing, find_coverage
 from ripieno.orchestrator.train.strategy.step_times import StepTimes
 
 KEEP_S = 1.0
 MEMBERS_PER_STEP = 16
 """A decision costs milliseconds, and more for each member. It is kept for KEEP_S, or one step per this many members."""
+
+JITTER_S = 0.02
+"""A decision ends early after a step that took OVERRUN times as long as the one before it was made, and this more."""
 
 
 class StepClock(NamedTuple):
@@ -75,11 +81,12 @@ class StepDriver:
         waits_for_retries: A step waits for a batch whose gradient was dropped before.
         skips_stalled: A step goes on without a counted gradient whose backward pass stalls.
         is_batch_fixed: Other members compute the gradients that miss the rule, so a step counts them all.
-        forgets_first_step: See `Evidence`.
+        forgets_first_step, follows_stragglers: See `Evidence`.
 
     Attributes:
         note: Must go into this member's ballots. `decide` and `record` change it.
         times: Of the recent steps. Replace it to continue from the times of earlier steps.
+        take_over: Has the facts of the latest step's early take-over.
     """
 
     def __init__(
@@ -92,10 +99,12 @@ class StepDriver:
         skips_stalled: bool,
         is_batch_fixed: bool = False,
         forgets_first_step: bool = True,
+        follows_stragglers: bool = True,
     ) -> None:
         self.quorum = quorum
         self.note = Note()
         self.times = StepTimes()
+        self.take_over = EarlyTakeOver()
         self._members = members
         self._ranks = {worker: rank for rank, worker in enumerate(members)}
         self._seed = seed
@@ -107,6 +116,7 @@ class StepDriver:
         # The quorum's evidence.
         self._history = History({worker: deque(maxlen=ROUND_TRIPS) for worker in members})
         self._history.forgets_first_step = forgets_first_step
+        self._history.follows_stragglers = follows_stragglers
         self._history.retries = [] if waits_for_retries else None
         self._tails_s: deque[float] = deque(maxlen=TAILS)
         self._memory: Json = None
@@ -137,7 +147,15 @@ class StepDriver:
             return None
         if step >= validity.until or active != validity.active or self._waited_for < validity.wait_for:
             return None
+        if self._history.follows_stragglers and self._has_overrun(ballots[0]):
+            return None
         return self._adopt(step, active, self._kept)
+
+    def _has_overrun(self, ballot: Ballot) -> bool:
+        """Return whether the latest step was slow. The ballot is its last or, in a script, the next step's first."""
+        timing = ballot.note.timing
+        step_s = max(ballot.elapsed_s, timing.wait_s + timing.tail_s if timing else 0.0)
+        return step_s > OVERRUN * self._step_s + JITTER_S
 
     @property
     def needed_results(self) -> int:
@@ -196,6 +214,7 @@ class StepDriver:
             tails_s=list(self._tails_s),
             retries=self._history.retries,
             forgets_first_step=self._history.forgets_first_step,
+            follows_stragglers=self._history.follows_stragglers,
         )
         decision = self.quorum.decide(evidence)
         if not 1 <= decision.wait_for <= active:
@@ -205,7 +224,7 @@ class StepDriver:
         return decision._replace(deadline_s=deadline_s, memory=None)
 
     def _choose_validity(self, step: int, active: int, decision: Decision) -> Validity | None:
-        is_probe = decision.wait_for + len(decision.backups) == active - 1
+        is_probe = decision.wait_for + len(decision.backups) == active - 1 and not is_skipping_stragglers(self._memory)
         if is_probe or not self._keeps_decisions:
             return None
         steps = max(ceil(active / MEMBERS_PER_STEP), int(KEEP_S / self._step_s))
@@ -217,6 +236,7 @@ class StepDriver:
         self._active = active
         self._decision = decision
         self._may_skip = self._skips_stalled
+        self.take_over.open_step(step)
         return Rule(
             wait_for=decision.wait_for,
             deadline_s=inf if decision.deadline_s is None else decision.deadline_s,
@@ -226,6 +246,13 @@ class StepDriver:
         )
 
     # -- taking over ------------------------------------------------------------------------------------------------
+
+    def watch_parts(self, rule: Rule, read_parts: ReadParts) -> Rule:
+        """Return the open step's rule, with an early take-over if the step has a deadline."""
+        has_deadline = isinstance(self.quorum, FixedBatchDeadline) and rule.deadline_s < inf
+        if not (has_deadline and self.take_over.is_allowed):
+            return rule
+        return rule._replace(takes_over=partial(self.take_over.decide, read_parts))
 
     def reassign_gradients(self, ballots: Sequence[Ballot], owners: Mapping[int, int]) -> dict[int, int]:
         """Return a new rank for each batch that has missed the rule, where every batch has a gradient of its own.
@@ -237,7 +264,7 @@ class StepDriver:
         ready = {gradient.batch for ballot in ballots for gradient in ballot.ready}
         missing = [batch for batch, rank in owners.items() if ballots[rank].pending and batch not in ready]
         free = [rank for rank, ballot in enumerate(ballots) if not (ballot.pending or ballot.behind)]
-        return deal_missing(missing, free or range(len(ballots)))
+        return deal_missing(missing, self.take_over.take_helpers() or free or range(len(ballots)))
 
     def reassign_parts(self, ballots: Sequence[Ballot], total: int) -> TakeOver | None:
         """Return how to complete a step in which each rank has one gradient for its whole part; None if it is complete.
@@ -256,7 +283,8 @@ class StepDriver:
         limit_s = inf if self._decision.deadline_s is None else self._decision.deadline_s
         elapsed_s = max(ballot.elapsed_s for ballot in ballots)
         rule = Rule(len(ballots), elapsed_s + limit_s * len(ballots) / max(1, len(coverage.kept)))
-        return TakeOver(coverage.kept, assign_missing(coverage, self._step, positions), rule)
+        helpers = [rank for rank in self.take_over.take_helpers() if rank in coverage.kept]
+        return TakeOver(coverage.kept, assign_missing(coverage, self._step, positions, helpers), rule)
 
     # -- the stall limit --------------------------------------------------------------------------------------------
 
@@ -277,10 +305,12 @@ class StepDriver:
             counted: Those that it did count.
             late: As for `decide`.
         """
+        self._observe_late([item for item in late if item.gradient.step < self._step])  # they ended before the counted
         if self._needs_evidence:
             self._observe_step(counted)
         self._waited_for = len(counted)
-        self._observe_late(late)
+        self.take_over.close_step(counted)
+        self._observe_late([item for item in late if item.gradient.step >= self._step])
         timing = self._time_step(clock, [gradient for _, gradient in counted])
         if self._needs_evidence:
             self.note = Note(timing, self.note.validity)

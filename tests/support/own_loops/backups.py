@@ -25,9 +25,9 @@ def count_tokens(index):
 
 def train(
     quorum="dynamic", samples=116, epochs=2, accumulate=4, ballast=False, faults=(), loaders=0, tokens=False,
-    stall=(), pass_s=0.0, start_step=0, scale=False, mistake="",
+    stall=(), pass_s=0.0, start_step=0, scale=False, mistake="", slowdown=(),
 ):  # fmt: skip
-    """`stall` is a rank, a step and "forward" or "backward"."""
+    """`stall` is a rank, a step and "forward" or "backward". `slowdown` is a rank and its first slow step."""
     init_process_group()
     rank = get_rank()
     faults = Faults(**dict(faults))
@@ -43,7 +43,10 @@ def train(
     own, times_s, stalls = {}, [], [tuple(stall)]
 
     def pause(stage):
-        time.sleep(pass_s * (3 if rank == faults.slow else 1) * (stage == "forward"))
+        factor = 3 if rank == faults.slow else 1
+        if slowdown and rank == slowdown[0] and model.step + 1 >= slowdown[1]:
+            factor = 6
+        time.sleep(pass_s * factor * (stage == "forward"))
         if (rank, model.step + 1, stage) in stalls and (stage == "forward" or model.require_backward_grad_sync):
             stalls.clear()
             time.sleep(STALL_S)

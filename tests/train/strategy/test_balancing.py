@@ -147,6 +147,29 @@ def test_a_straggler_is_followed_without_oscillation():
     assert estimates[112].speeds == (1.0,) * 4
 
 
+def test_a_jump_is_adopted_after_three_steps_and_the_next_after_one():
+    estimates, _ = simulate(lambda step: [1 / 4 if rank == step // 10 - 1 else 1 for rank in range(4)], steps=40)
+    slowest = [estimate.speeds.index(low) if (low := min(estimate.speeds)) < 0.3 else None for estimate in estimates]
+    assert slowest == [None] * 12 + [0] * 8 + [1] * 10 + [2] * 10
+    assert sorted(estimates[20].speeds)[1:] == [1, 1, 1]
+
+
+def test_a_brief_jump_is_undone_and_makes_the_next_one_wait():
+    estimates, _ = simulate(lambda step: [1 / 4 if step >= 10 else 1, 1 / 4 if step in (20, 30) else 1, 1, 1], steps=40)
+    assert [step for step, estimate in enumerate(estimates) if estimate.speeds[1] != 1] == [20]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_speeds_stay_positive_through_jumps_and_idle_ranks(seed):
+    rng = random.Random(seed)
+    levels = [1.0] * rng.randint(1, 5)
+    estimate = SpeedEstimate.start(len(levels))
+    for _ in range(150):
+        levels = [rng.choice([1.0, 4.0]) if rng.random() < 0.1 else level for level in levels]
+        estimate = estimate.observe([level * (rng.random() > 0.2) for level in levels], [1] * len(levels))
+        assert 1 / 4 <= min(estimate.speeds) <= max(estimate.speeds) <= 4
+
+
 def test_wrong_costs_are_set_aside_and_right_ones_are_kept():
     _, ratios = simulate(lambda _: [1] * 4, draw_costs=lambda rng: (1, rng.choice([0.1, 1, 10])))
     assert mean(ratios[12:]) < 1.01
