@@ -1,16 +1,18 @@
 """AutoHAS within one training against models that need no search, at equal CPU time.
 
-AutoHAS runs first, with its defaults and a limit on FLOPs. Each baseline then trains in a plain PyTorch loop for the
-CPU time that the whole search took, on a cosine that spans that time. Only the evaluation on test data is not timed.
+AutoHAS runs first, with its defaults and a limit on FLOPs. Each baseline then trains in a plain PyTorch loop, for as
+many steps as fit into the CPU time of the whole search. The final evaluation is not timed. A step's CPU time varies by
+half with the machine's other load, so the baselines' steps are timed at short intervals during the search.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import product
 from math import cos, pi
 from random import Random
+from statistics import fmean
 from typing import NamedTuple
 
 import torch
@@ -21,10 +23,12 @@ from benchmarks.search_quality.search import MIN_SHARE, Row, count_flops, finish
 from benchmarks.search_quality.spaces import Problem
 from ripieno.orchestrator.engine.spaces.search_space import Config
 from ripieno.orchestrator.search.trial_settings_and_results import get_search_section, get_trial_defaults
-from ripieno.trainers import Context, Split, run_kind
+from ripieno.trainers import Split, run_kind
 from ripieno.trainers.tasks.losses import start_loss
 
 AUTOHAS, UNIFORM, RANDOM, DROPPED = "autohas", "uniformly scaled", "random, near the limit", "top layers dropped"
+PROBE_S, PROBE_STEPS, PROBE_INTERVAL = 0.05, 4, 20  # the interval is a multiple of PROBE_S, or of a longer step
+SEGMENTS = {"validate_every": 1.0, "validation_samples": 64}  # so that steps can be timed during the winner's training
 
 
 class Setting(NamedTuple):
@@ -39,7 +43,7 @@ class Setting(NamedTuple):
 SETTINGS = {
     "ViT, 2,400 steps": Setting(LIBRARY_PROBLEMS["ViT"], 8.0, (UNIFORM, RANDOM), range(20, 25)),
     "ResNet, 2,400 steps": Setting(LIBRARY_PROBLEMS["ResNet"], 8.0, (UNIFORM, RANDOM), range(20, 25)),
-    "ResNet, 12,000 steps": Setting(LIBRARY_PROBLEMS["ResNet"], 40.0, (UNIFORM, RANDOM), range(20, 25)),
+    "ResNet, 12,000 steps": Setting(LIBRARY_PROBLEMS["ResNet"], 40.0, (UNIFORM,), range(20, 24)),
     "MiniLM, 375 steps": Setting(MINILM, 3.0, (DROPPED,), range(20, 23)),
 }
 
@@ -48,13 +52,18 @@ def compare(setting: Setting, seed: int) -> dict[str, Row]:
     """Return each method's `config`, `test` accuracy, `cpu_s` and share of the limit, for one seed."""
     problem = setting.problem
     assert problem.limit is not None
-    train_for(problem, problem.by_hand, 0.1, seed)  # with the next line, keeps imports and data out of all times
-    count_flops(problem, problem.by_hand)
+    configs = {
+        name: _draw_near_limit(problem, seed) if name == RANDOM else problem.by_hand for name in setting.baselines
+    }
+    count_flops(problem, problem.by_hand)  # keeps imports and the validation data out of the search's time
+    clock = StepClock({name: PlainLoop(problem, config, seed) for name, config in configs.items()})
     options = {"trainings": 1, "cost": {"flops": problem.limit.flops, "limit": True}}
-    rows = {AUTOHAS: finish_search(problem, setting.epochs, options, seed)}
-    for name in setting.baselines:
-        config = _draw_near_limit(problem, seed) if name == RANDOM else problem.by_hand
-        rows[name] = train_for(problem, config, rows[AUTOHAS]["cpu_s"], seed)
+    found = finish_search(problem, setting.epochs, options, seed, clock.tick, **SEGMENTS)
+    rows = {AUTOHAS: {**found, "cpu_s": clock.cpu_s}}
+    for name, config in configs.items():
+        loop, steps, started_s = PlainLoop(problem, config, seed), round(clock.steps[name]), time.process_time()
+        loop.train(steps)
+        rows[name] = {"config": config, "steps": steps, "cpu_s": time.process_time() - started_s, "test": loop.test()}
     for name, row in rows.items():
         row["share"] = count_flops(problem, row["config"]) / problem.limit.flops
         assert row["share"] <= 1, f"{name} has a model above the limit"
@@ -69,31 +78,67 @@ def _draw_near_limit(problem: Problem, seed: int) -> Config:
     return next(config for config in configs if MIN_SHARE * limit <= count_flops(problem, config) <= limit)
 
 
-def train_for(problem: Problem, config: Config, cpu_s: float, seed: int) -> Row:
-    """Train a configuration with AdamW until `cpu_s` have passed, and test it."""
-    spec = make_spec(problem, 1.0, seed)
-    search, context = get_search_section(spec), make_context(spec)
-    arguments = get_trial_defaults(search).build_model_arguments(config)
-    batches, steps = _iter_batches(context, search.batch_size), 0
-    started_s = time.process_time()
-    model = context.new_model(arguments)
-    optimizer = model.optimizer(search.optimizer.settings)
-    model.module.train()
-    torch.manual_seed(seed)
-    while (progress := (time.process_time() - started_s) / cpu_s) < 1:
-        optimizer.param_groups[0]["lr"] = search.optimizer.settings["lr"] * (1 + cos(pi * progress)) / 2
-        indices = next(batches)
-        loss, _ = start_loss(context.task, model.module, context.batch(Split.TRAIN, indices), len(indices))
-        optimizer.zero_grad()
-        torch.autograd.backward(loss)
-        optimizer.step()
-        steps += 1
-    spent_s = time.process_time() - started_s
-    test: Row = {"model": arguments, "split": "test", "start": 0, "count": context.samples(Split.TEST)}
-    accuracy = run_kind("evaluate", {"weights": model.weights()}, test, context)[1]["accuracy"]
-    return {"config": config, "test": 100 * accuracy, "cpu_s": spent_s, "steps": steps}
+class PlainLoop:
+    """The training of one configuration with the problem's optimizer, without Ripieno's engine."""
+
+    def __init__(self, problem: Problem, config: Config, seed: int) -> None:
+        spec = make_spec(problem, 1.0, seed)
+        self._search, self._context = get_search_section(spec), make_context(spec)
+        self._arguments = get_trial_defaults(self._search).build_model_arguments(config)
+        self._model = self._context.new_model(self._arguments)
+        self._model.module.train()
+        self._optimizer = self._model.optimizer(self._search.optimizer.settings)
+        self._batches = self._iter_batches(torch.Generator().manual_seed(seed))
+
+    def train(self, steps: int) -> None:
+        """Take these steps on a cosine schedule."""
+        context = self._context
+        with context.randomness():
+            for step, indices in zip(range(steps), self._batches, strict=False):
+                factor = (1 + cos(pi * step / steps)) / 2
+                self._optimizer.param_groups[0]["lr"] = self._search.optimizer.settings["lr"] * factor
+                loss, _ = start_loss(
+                    context.task, self._model.module, context.batch(Split.TRAIN, indices), len(indices)
+                )
+                self._optimizer.zero_grad()
+                torch.autograd.backward(loss)
+                self._optimizer.step()
+
+    def time_step(self) -> float:
+        """Return the CPU time of a step, with warm caches."""
+        self.train(1)
+        started_s, steps = time.process_time(), 0
+        while (spent_s := time.process_time() - started_s) < PROBE_S:
+            self.train(PROBE_STEPS)
+            steps += PROBE_STEPS
+        return spent_s / steps
+
+    def test(self) -> float:
+        """Return the test accuracy in percent."""
+        count = self._context.samples(Split.TEST)
+        params: Row = {"model": self._arguments, "split": "test", "start": 0, "count": count}
+        return 100 * run_kind("evaluate", {"weights": self._model.weights()}, params, self._context)[1]["accuracy"]
+
+    def _iter_batches(self, generator: torch.Generator) -> Iterator[torch.Tensor]:
+        samples = self._context.samples(Split.TRAIN)
+        while True:
+            yield from torch.randperm(samples, generator=generator).split(self._search.batch_size)
 
 
-def _iter_batches(context: Context, batch_size: int) -> Iterator[torch.Tensor]:
-    while True:
-        yield from torch.randperm(context.samples(Split.TRAIN)).split(batch_size)
+class StepClock:
+    """Converts the CPU time of a search into steps of other models, at the speed that the machine has at that time."""
+
+    def __init__(self, probes: Mapping[str, PlainLoop]) -> None:
+        self._probes, self._step_s = probes, {name: probe.time_step() for name, probe in probes.items()}
+        self.cpu_s, self.steps = 0.0, dict.fromkeys(probes, 0.0)
+        self._started_s = time.process_time()
+
+    def tick(self, is_last: bool) -> None:
+        spent_s = time.process_time() - self._started_s
+        if not is_last and spent_s < PROBE_INTERVAL * max(PROBE_S, *self._step_s.values()):
+            return
+        self.cpu_s += spent_s
+        for name, probe in self._probes.items():
+            before, self._step_s[name] = self._step_s[name], probe.time_step()
+            self.steps[name] += spent_s / fmean((before, self._step_s[name]))
+        self._started_s = time.process_time()

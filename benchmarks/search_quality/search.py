@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeAlias
 
 import torch
@@ -67,14 +66,19 @@ def search(problem: Problem, epochs: float, method: str, trainings: float, seed:
     return {"config": strategy.final_selection.confirmation.configs[0], "cost": steps / total + 1, "policy": probs}
 
 
-def finish_search(problem: Problem, epochs: float, options: Row, seed: int) -> Row:
-    """Run AutoHAS to its end. Return its `config`, its model's `test` accuracy, and its `steps` and `cpu_s`."""
-    spec = make_spec(problem, epochs, seed, method={"autohas": options})
-    started_s, row = time.process_time(), Row()
+def finish_search(
+    problem: Problem, epochs: float, options: Row, seed: int, tick: Callable[[bool], object] = bool, **keys: Any
+) -> Row:
+    """Run AutoHAS to its end. Return its `config`, its model's `test` accuracy, and its `steps`.
+
+    `tick` is called after each result until the model is trained, and its argument is true the last time.
+    """
+    spec, row = make_spec(problem, epochs, seed, method={"autohas": options}, **keys), Row()
     for strategy, steps in _run(spec):
         selection = strategy.final_selection
-        if selection.final is not None and not row:
-            row = {"cpu_s": time.process_time() - started_s, "steps": steps}
+        if not row:
+            tick(is_trained := selection.final is not None)
+            row = {"steps": steps} if is_trained else {}
     config = selection.table.trials[selection.chosen].config
     return {**row, "config": config, "test": 100 * selection.final_metrics["test_accuracy"]}
 
