@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from itertools import cycle
+from math import inf
 from typing import NamedTuple, TypeAlias
 
 from ripieno._shared.ballots import Ballot, Counted, Gradient, LateGradient
@@ -181,7 +182,7 @@ def _predict_wait_s(part: PartProgress, typical: PartProgress) -> float:
     Its running batch is expected to take as much longer as the member is behind, but no more than one batch.
     """
     expected_pace_s = typical.pace_s * max(typical.speed / part.speed, 1.0)
-    if not part.pace_s > min(part.jump_factor, MAX_LATE_FACTOR) * expected_pace_s:
+    if part.jump_factor == inf or not part.pace_s > min(part.jump_factor, MAX_LATE_FACTOR) * expected_pace_s:
         return 0.0
     behind_s = (part.pace_s - expected_pace_s) * part.begun_cost
     return min(behind_s, part.pace_s * part.costs[part.done]) + part.pace_s * sum(part.costs[part.done + 1 :])

@@ -62,8 +62,8 @@ class SpeedEstimate(Struct, frozen=True):
 
     @property
     def jump_factor(self) -> float:
-        """The factor by which a step's speed must differ from the estimate to be more than noise."""
-        if not self.noise:
+        """The factor by which a speed must change to be more than noise. Infinite until the speeds are known."""
+        if not self.noise or len(self.history) < MIN_STEPS:
             return inf
         return max(MIN_JUMP, prod([sorted(self.noise)[len(self.noise) // 4]] * NOISE_POWER))
 
