@@ -44,7 +44,7 @@ SETTINGS = {
     "ViT, 2,400 steps": Setting(LIBRARY_PROBLEMS["ViT"], 8.0, (UNIFORM, RANDOM), range(20, 25)),
     "ResNet, 2,400 steps": Setting(LIBRARY_PROBLEMS["ResNet"], 8.0, (UNIFORM, RANDOM), range(20, 25)),
     "ResNet, 12,000 steps": Setting(LIBRARY_PROBLEMS["ResNet"], 40.0, (UNIFORM,), range(20, 24)),
-    "MiniLM, 375 steps": Setting(MINILM, 3.0, (DROPPED,), range(20, 23)),
+    "MiniLM, 250 steps": Setting(MINILM, 2.0, (DROPPED,), range(20, 23)),
 }
 
 

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from torch import nn
 
 from ripieno.orchestrator.engine.spaces.space_discretization import Category
@@ -38,6 +38,19 @@ class DeadIfSquare(TwoLayers):
         return nn.Sequential(super().model(first, second), nn.Threshold(1e9 if first == second else -1e9, 0))
 
 
+class Stack(Xor):
+    def model(self, depth, inner):
+        blocks = (nn.Sequential(nn.Linear(4, inner), nn.ReLU(), nn.Linear(inner, 4)) for _ in range(depth))
+        return nn.Sequential(nn.Linear(2, 4), nn.Sequential(*blocks), nn.Linear(4, 2))
+
+
+class PretrainedStack(Stack):
+    def model(self, depth, inner):
+        with torch.random.fork_rng():
+            torch.manual_seed(0)
+            return super().model(depth, inner)
+
+
 def count_parameters(first, second):
     return 3 * first + (first + 1) * second + 2 * second + 2
 
@@ -63,6 +76,16 @@ def test_the_search_samples_near_the_limit_and_starts_at_the_uniformly_scaled_mo
     assert len(near & set(sampled)) > 1
     assert Counter(sampled[:20]).most_common(1)[0][0] == (16, 16)
     assert get_winner(recorder) in near
+
+
+@pytest.mark.parametrize(
+    ("task", "has_start", "sizes"), [(Stack, False, (3, 8)), (Stack, True, (1, 16)), (PretrainedStack, False, (1, 16))]
+)
+def test_pretrained_weights_make_the_policy_start_by_dropping_layers(task, has_start, sizes, tmp_path):
+    save_file(Stack().model(4, 16).state_dict(), file := tmp_path / "start.safetensors")
+    space = {"model.depth": {"choice": [1, 2, 3, 4]}, "model.inner": {"choice": [4, 8, 16]}}
+    spec = make_limited_spec(tmp_path, 260, task, space=space, epochs=1, start=str(file) if has_start else None)
+    assert Counter(list_sampled(search(spec)[1])).most_common(1)[0][0] == sizes
 
 
 def test_the_policy_leaves_a_uniformly_scaled_model_that_cannot_learn(tmp_path):

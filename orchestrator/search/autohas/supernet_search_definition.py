@@ -171,16 +171,18 @@ def _summarize_range(search: SupernetSearch) -> Iterator[tuple[str, str]]:
     if not search.settings.near_limit:
         return
     lower = search.costs.min_share or search.costs.near_share
+    drops_layers = search.survey.baseline in search.survey.whole
     text = f"models with {lower:.0%} to 100% of the limit"
     if not lower:
         text = "models of any size, because all that were measured are far below the limit"
-    elif not search.costs.min_share and lower < NEAR:
+    elif not search.costs.min_share and lower < NEAR and not drops_layers:
         text += f", because the largest one found within the limit uses only {lower / NEAR:.0%}"
     yield "sampled", text
-    if uniform := search.uniform_config:
+    if baseline := search.baseline_config:
         chosen = search.table.trials[search.final_selection.chosen].config
-        is_kept = all(chosen.get(name) == size for name, size in uniform.items())
-        yield "uniform scaling", "the search kept its sizes" if is_kept else f"would give {format_config(uniform)}"
+        is_kept = all(chosen.get(name) == size for name, size in baseline.items())
+        label = "layer dropping" if drops_layers else "uniform scaling"
+        yield label, "the search kept its sizes" if is_kept else f"would give {format_config(baseline)}"
 
 
 SUPERNET = Method(

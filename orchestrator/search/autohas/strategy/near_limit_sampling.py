@@ -20,7 +20,7 @@ from ripieno.orchestrator.engine.spaces.space_discretization import Category
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.search.autohas.strategy.cost_regression import CostRegression, fit_costs
 from ripieno.orchestrator.search.autohas.strategy.model_cost_limits import ModelCosts
-from ripieno.orchestrator.search.autohas.strategy.uniform_scaling import list_uniformly_scaled
+from ripieno.orchestrator.search.autohas.strategy.uniform_scaling import list_singly_scaled, list_uniformly_scaled
 from ripieno.orchestrator.search.methods.autohas_policy import Cell, Policy
 
 NEAR = 0.8  # the default share of a limit that an architecture must use
@@ -29,6 +29,7 @@ MAX_DRAWS = 300  # from the policy, for one architecture
 SURVEY_ROUNDS, SURVEY_DRAWS, SURVEY_SIZE = 4, 2000, 12
 """While no architecture is in the range, each further round measures the most promising of many random ones."""
 MAX_MEASURED = 2000
+WHOLE = "whole"  # see the operation "architecture_costs"
 REFIT_GROWTH = 1.2  # of the number of measurements
 
 
@@ -39,7 +40,9 @@ class CostSurvey(Struct):
         measured: Costs by the architecture's key.
         pending: The architectures that a worker is measuring.
         near_share: See `ModelCosts`.
-        uniform: The largest uniformly scaled architecture within the limits, if the limits exclude any architecture.
+        whole: With pretrained weights, the measured architectures that slice no tensor.
+        baseline: If the limits exclude any architecture, the one that a user would take without a search: the largest
+            of `whole` within the limits, or else the largest uniformly scaled one.
     """
 
     measured: dict[str, dict[str, float]] = {}
@@ -49,7 +52,9 @@ class CostSurvey(Struct):
     rounds: int = 0
     done: bool = False
     near_share: float = 0.0
-    uniform: Cell | None = None
+    is_pretrained: bool = False
+    whole: list[Cell] = []
+    baseline: Cell | None = None
 
 
 class NearLimitSampler:
@@ -105,9 +110,12 @@ class NearLimitSampler:
         state = self._state
         for cell, measured in zip(state.pending, costs, strict=True):
             self.record(cell, measured)
+            state.is_pretrained |= WHOLE in measured
+            if measured.get(WHOLE):
+                state.whole.append(cell)
         state.pending = []
         self._fit()
-        if not self.list_allowed() and state.rounds < SURVEY_ROUNDS and costs:
+        if self._measures_singly_scaled or (not self.list_allowed() and state.rounds < SURVEY_ROUNDS and costs):
             return
         state.done = True
         usage = {cell: self._limits.measure_usage(measured) for cell, measured in self._list_measured()}
@@ -119,8 +127,17 @@ class NearLimitSampler:
             closest = min((measured for _, measured in self._list_measured()), key=self.costs.measure_distance)
             raise RunFailed(self._limits.explain_none_allowed(closest))
         if is_binding:
-            scaled = (cell for cell in list_uniformly_scaled(self._decisions) if usage[cell] <= 1)
-            state.uniform = max(scaled, key=usage.__getitem__, default=None)
+            whole, scaled = (
+                max((cell for cell in cells if usage[cell] <= 1), key=usage.__getitem__, default=None)
+                for cells in (state.whole, list_uniformly_scaled(self._decisions))
+            )
+            state.baseline = whole or scaled
+            if whole:  # slicing damages pretrained weights, so a smaller model may well be better
+                state.near_share = min(state.near_share, usage[whole])
+
+    @property
+    def _measures_singly_scaled(self) -> bool:
+        return self._state.is_pretrained and self._state.rounds == 1
 
     def _choose_surveyed(self, seed: int) -> list[list[int]]:
         random, policy = Random(f"{seed} survey {self._state.rounds}"), Policy(self._decisions)
@@ -128,6 +145,8 @@ class NearLimitSampler:
             unknowns = 1 + sum(len(decision.options) - 1 for decision in self._decisions)
             drawn = (policy.draw(random) for _ in range(unknowns))
             return [list(cell) for cell in dict.fromkeys([*list_uniformly_scaled(self._decisions), *drawn])]
+        if self._measures_singly_scaled:
+            return [list(cell) for cell in dict.fromkeys(list_singly_scaled(self._decisions))]
         costs = self.costs
         new = {cell: None for _ in range(SURVEY_DRAWS) if not self.get_measured(cell := policy.draw(random))}
         return [list(cell) for cell in nsmallest(SURVEY_SIZE, new, lambda c: costs.measure_distance(self._predict(c)))]

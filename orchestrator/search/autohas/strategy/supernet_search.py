@@ -38,6 +38,7 @@ from ripieno.orchestrator.search.autohas.strategy.autohas_base_strategy import (
 from ripieno.orchestrator.search.autohas.strategy.autohas_policy_metrics import compute_policy_metrics
 from ripieno.orchestrator.search.autohas.strategy.model_cost_limits import ModelCosts
 from ripieno.orchestrator.search.autohas.strategy.near_limit_sampling import CostSurvey, NearLimitSampler
+from ripieno.orchestrator.search.autohas.strategy.uniform_scaling import list_uniformly_scaled
 from ripieno.orchestrator.search.methods.autohas_policy import (
     INACTIVE,
     Cell,
@@ -67,7 +68,7 @@ MIN_SEARCH_STEPS, FULL_SEARCH_BUDGET = 128, 10_000
 most from each step that goes to another architecture."""
 MAX_SHARED_SCHEDULE = 0.25  # share of the schedule, so that finalists still have a learning rate to adapt with
 PRIOR, PRIOR_GRADIENTS = 2.5, 300
-"""The lead of the uniformly scaled model's logits, and the gradients over which it fades. A lasting lead would decide
+"""The lead of the logits of `CostSurvey.baseline`, and the gradients over which it fades. A lasting lead would decide
 the search, because the architecture that is trained most scores best."""
 SURVEY = "architecture_costs"
 
@@ -199,7 +200,7 @@ class State(Struct, rename={"feasible": "within", "final_selection": "finale"}):
     first_final_id: int | None = None
     final_selection: FinalSelection = msgspec.field(default_factory=FinalSelection)
     survey: CostSurvey = msgspec.field(default_factory=CostSurvey)
-    prior: float = 0.0  # the present lead of the uniformly scaled model
+    prior: float = 0.0  # the present lead of the survey's baseline
 
 
 class SupernetSearch(PolicySearch):
@@ -333,10 +334,14 @@ class SupernetSearch(PolicySearch):
         return self._sampler.costs
 
     @property
-    def uniform_config(self) -> Config | None:
-        """The sizes of the uniformly scaled model at which the policy started, if any."""
+    def survey(self) -> CostSurvey:
+        return self._state.survey
+
+    @property
+    def baseline_config(self) -> Config | None:
+        """The sizes at which the policy started, if any; see `CostSurvey.baseline`."""
         decisions = self.settings.architecture
-        return {decisions[n].name: decisions[n].options[option] for n, option in self._uniform_sizes.items()} or None
+        return {decisions[n].name: decisions[n].options[option] for n, option in self._baseline_sizes.items()} or None
 
     def list_live_refs(self) -> Iterable[Ref]:
         return (
@@ -371,29 +376,35 @@ class SupernetSearch(PolicySearch):
         return self.settings.near_limit and bool(self.costs.near_share or self.costs.min_share)
 
     @property
-    def _uniform_sizes(self) -> dict[int, int]:
-        options = enumerate(self._state.survey.uniform or ())
+    def _baseline_sizes(self) -> dict[int, int]:
+        options = enumerate(self._state.survey.baseline or ())
         return {n: option for n, option in options if option != INACTIVE and is_size(self.settings.architecture[n])}
 
     def _request_survey(self) -> Sequence[Work]:
         training = self._training.state
         models = [self._build_arguments(cell) for cell in self._sampler.begin_round(self.settings.seed)]
+        largest = self._build_arguments(list_uniformly_scaled(self.settings.architecture)[-1])
         params: dict[str, Json] = {"models": models, "costs": list(self.settings.costs.targets)}
+        params |= {"largest": largest, "started": self._base.started}
         training.next_id += 1
         return [Work(training.next_id - 1, 0, SURVEY, {}, params, counts=Counts.ASIDE, late=Late.KEEP)]
 
     def _take_survey(self, completed: WorkResult) -> None:
-        state, result, names = self._state, completed.result, self.settings.costs.targets
+        state, result = self._state, completed.result
         if result.failure is not None:
             raise RunFailed(f"the costs of the architectures could not be measured: {result.failure.message}")
-        numbers = range(len(state.survey.pending))
-        self._sampler.end_round([{name: result.metrics[f"{number}.{name}"] for name in names} for number in numbers])
+        measured: list[dict[str, float]] = [{} for _ in state.survey.pending]
+        for key, value in result.metrics.items():
+            number, _, name = key.partition(".")
+            if number.isdigit():
+                measured[int(number)][name] = value
+        self._sampler.end_round(measured)
         if state.survey.done:
             state.feasible = self._sampler.list_allowed()
             self._set_prior(PRIOR)
 
     def _set_prior(self, prior: float) -> None:
-        self.policy.shift(self._uniform_sizes, prior - self._state.prior)
+        self.policy.shift(self._baseline_sizes, prior - self._state.prior)
         self._state.prior = prior
 
     def _draw_architecture(self, random: Random) -> Cell:

@@ -1,4 +1,4 @@
-"""The uniformly scaled architectures of a search space, in which all sizes are the same fraction of their maximum."""
+"""The architectures that need no search: the largest one, scaled down in all of its sizes or in just one."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from ripieno.orchestrator.search.methods.autohas_policy import INACTIVE, Cell, i
 
 
 def list_uniformly_scaled(decisions: Sequence[Category]) -> list[Cell]:
-    """Return these architectures from the smallest to the largest. Other decisions take their first option.
+    """Return the architectures whose sizes are all the same fraction of their maximum, the smallest first.
 
-    A size is rounded down to an option, or else it is the smallest one.
+    A size is rounded down to an option, or else it is the smallest one. Other decisions take their first option.
     """
     fractions = {number: _list_fractions(decision) for number, decision in enumerate(decisions) if is_size(decision)}
     cells: dict[Cell, None] = {}
@@ -25,6 +25,17 @@ def list_uniformly_scaled(decisions: Sequence[Category]) -> list[Cell]:
             cell.append(option if is_decision_active(decision, cell) else INACTIVE)
         cells[tuple(cell)] = None
     return list(cells)
+
+
+def list_singly_scaled(decisions: Sequence[Category]) -> list[Cell]:
+    """Return the architectures that differ from the largest one in at most one size."""
+    largest, parents = list_uniformly_scaled(decisions)[-1], {decision.parent for decision in decisions}
+    return [
+        (*largest[:number], option, *largest[number + 1 :])
+        for number, decision in enumerate(decisions)
+        if is_size(decision) and largest[number] != INACTIVE and number not in parents
+        for option in range(len(decision.options))
+    ]
 
 
 def _list_fractions(decision: Category) -> list[float]:
