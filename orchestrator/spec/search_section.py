@@ -34,6 +34,9 @@ class Method(OneOf):
     """The search method: a name, or a name with options."""
 
 
+EARLIER_DEFAULT_METHOD = "asha"  # see `behaviors.proposes_with_tpe`
+
+
 class Confirm(Section):
     """Retraining of the best configurations from scratch. The mean over several seeds selects the winner."""
 
@@ -114,7 +117,10 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
         description="conditions that every trial's hyperparameters must satisfy. For example, model.width * "
         "model.depth <= 64",
     )
-    method: Method = Field(default=Method.model_validate("asha"), description="search method")
+    method: Method = Field(
+        default=Method.model_validate({"asha": {"propose": "tpe"}}),
+        description="search method. The default is ASHA with the TPE sampler; a plain `asha` samples uniformly",
+    )
     optuna_sampler: str | None = Field(
         default=None,
         min_length=1,

@@ -9,6 +9,7 @@ from typing import Any
 
 from ripieno._shared.behaviors import BEHAVIOR, FIRST_BEHAVIOR
 from ripieno.orchestrator.spec.field_validation import validate_fields
+from ripieno.orchestrator.spec.search_section import EARLIER_DEFAULT_METHOD, Method
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import SpecInvalid
 from ripieno.orchestrator.spec.yaml_loading import read_file
@@ -42,6 +43,22 @@ def parse_stored(stored: object) -> Spec:
     if isinstance(data["behavior"], int) and data["behavior"] > BEHAVIOR:
         raise NewerBehavior(data["behavior"])
     return Spec.model_validate(data)
+
+
+def restore_search_defaults(spec: Spec) -> Spec:
+    """Return a spec as earlier releases stored it, with their defaults of `search.method` and `cost.min_share`."""
+
+    def restore(stage: Any) -> Any:
+        if (search := stage.search) is None:
+            return stage
+        method: Any = search.method.model_dump() if "method" in search.model_fields_set else EARLIER_DEFAULT_METHOD
+        match method:
+            case {"autohas": {"cost": {"min_share": None} as cost}}:
+                cost["min_share"] = 0.0
+        return stage.model_copy(update={"search": search.model_copy(update={"method": Method.model_validate(method)})})
+
+    restored: Spec = restore(spec)
+    return restored.model_copy(update={"then": [*map(restore, spec.then)]}) if spec.then else restored
 
 
 def read_stored(file: Path) -> Spec:

@@ -28,7 +28,7 @@ from ripieno.orchestrator.spec.flower_section import WORKER_TASK, Flower
 from ripieno.orchestrator.spec.merge_section import Merge
 from ripieno.orchestrator.spec.performance_options import Compile, Loader, Profile, Sparse, Watch, read_switch
 from ripieno.orchestrator.spec.predict_section import Predict
-from ripieno.orchestrator.spec.search_section import Confirm, Search
+from ripieno.orchestrator.spec.search_section import EARLIER_DEFAULT_METHOD, Confirm, Search
 from ripieno.orchestrator.spec.shared_sections import Inject, Resources, Schedule, Section, Times, Tracking, VerbSection
 from ripieno.orchestrator.spec.train_section import Train
 from ripieno.trainers.model_execution_options import ComputeOptions
@@ -48,6 +48,23 @@ MULTI_PROCESS_VERBS = ("train", "search")
 
 class OneVerb(Section):
     """Base class of mappings with one optional section per verb, exactly one of which is set."""
+
+    @model_validator(mode="before")  # runs after those below
+    @classmethod
+    def _keep_earlier_search_method(cls, value: Any) -> Any:
+        """Give a spec that an earlier release queued the default method of that release."""
+
+        def name_method(stage: Any) -> Any:
+            match stage:
+                case {"search": dict(search)} if search.get("space"):  # an Optuna objective has its own default
+                    return {**stage, "search": {"method": EARLIER_DEFAULT_METHOD, **search}}
+            return stage
+
+        match value:
+            case {"behavior": int(behavior)} if not behaviors.proposes_with_tpe(behavior):
+                later = {"then": [*map(name_method, value["then"])]} if isinstance(value.get("then"), list) else {}
+                return {**name_method(value), **later}
+        return value
 
     @model_validator(mode="before")
     @classmethod

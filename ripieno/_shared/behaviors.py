@@ -370,6 +370,9 @@ finishes_from_supernet = _since(7)
 samples_near_cost_limit = _since(7)
 """Without `retrain: true`, a supernet search samples only architectures near its cost limit."""
 
+proposes_with_tpe = _since(7)
+"""A search that names no method uses ASHA with TPE, instead of ASHA with uniform samples."""
+
 reuses_built_subnets = _since(7)
 """A worker keeps the modules of a supernet's recent architectures, instead of calling `Task.model` for each step."""
 

@@ -22,6 +22,7 @@ from ripieno.orchestrator.runtime.models.previous_stage_artifacts import resolve
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.merge_section import Merge
 from ripieno.orchestrator.spec.search_section import DEFAULT_TRIALS, MAX_TRIALS
+from ripieno.orchestrator.spec.stored_spec_loading import restore_search_defaults
 
 MAX_KEYS_SHOWN = 5
 """Maximum number of differing spec keys listed in an error."""
@@ -81,6 +82,8 @@ def find_existing_run(spec: Spec, name: str, open_keys: Iterable[str] = ()) -> P
     if not has_started(files):
         return None
     stored, requested = (resolve_last(item, before=name) for item in (read_run(files.path).spec, spec))
+    if not behaviors.proposes_with_tpe(stored.behavior):
+        stored, requested = map(restore_search_defaults, (stored, requested))
     if (old := stored.search) and (new := requested.search):
         are_defaults = (old.trials, new.trials) == (DEFAULT_TRIALS, MAX_TRIALS)
         had_other_default = are_defaults and not behaviors.lifts_default_trial_limit(stored.behavior)
