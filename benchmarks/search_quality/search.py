@@ -10,6 +10,7 @@ import torch
 from benchmarks.search_quality.spaces import BATCH, OPTIMIZER, SAMPLES, Problem
 from ripieno.orchestrator.engine.core.messages import Ref, Work
 from ripieno.orchestrator.engine.spaces.search_space import Config
+from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import find_live_refs
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
@@ -152,14 +153,19 @@ def _run(spec: Spec) -> Iterator[tuple[Any, float]]:
     """Run a search whose clock counts steps, and yield its strategy and that count after each result."""
     steps, values, core = 0.0, MemoryValues(), build_core(spec, ready=True)
     execute = with_resident_outputs(make_executor(values, make_context(spec)), values)
+    stored: set[Ref] = set()
 
     def execute_and_count(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         nonlocal steps
         outputs, metrics = execute(work)
         steps += _count_steps(work.kind, work.params, metrics)
+        stored.update(outputs.values())
         return outputs, metrics
 
     for _ in run_event_loop(core, InlinePool(1, execute_and_count, lambda: steps)):
+        unused = stored - find_live_refs(core)
+        values.release(unused)
+        stored -= unused
         yield core.strategy, steps
 
 
