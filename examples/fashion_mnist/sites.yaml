@@ -9,7 +9,7 @@ federate:
   workers: 3          # expected sites; the first round waits 30 s for them
   min_workers: 2      # the run pauses with fewer
   rounds: 20
-  aggregation: fedlaw_checked
+  aggregation: learned_step
 serve:
   sites: [north, south, west]
   certificates: certificates

@@ -10,6 +10,6 @@ search:
   method: grid
   target: 0.85
   space:
-    federate.aggregation: {choice: [fedavg, {fedprox: {mu: 0.1}}, scaffold, fedlaw_checked]}
+    federate.aggregation: {choice: [fedavg, {fedprox: {mu: 0.1}}, scaffold, learned_step]}
     federate.partition.dirichlet.alpha: {choice: [0.1, 1.0]}
     seed: {choice: [0, 1, 2]}

@@ -249,6 +249,9 @@ class Aggregation(OneOf):
         return "" if self.is_flower_server else make_rule(self.settings).check_cohort_size(clients)
 
 
+EARLIER_AGGREGATION = "fedlaw"
+"""The default of `federate.aggregation` in runs without `behaviors.learns_server_step_by_default`."""
+
 Round: TypeAlias = Annotated[int, Field(ge=0, le=1_000_000_000)]
 
 
@@ -420,8 +423,8 @@ class Federate(VerbSection):
         "that method",
     )
     aggregation: Aggregation = Field(
-        default=Aggregation.model_validate("fedlaw"),
-        description="rule that combines the clients' models. The default is fedlaw_checked, under its earlier name",
+        default=Aggregation.model_validate("learned_step"),
+        description="rule that combines the clients' models",
     )
     secure_aggregation: bool = Field(
         default=False,

@@ -362,6 +362,9 @@ takes_over_early = _since(7)
 
 # -- Version 7: federate -----------------------------------------------------------------------------------------------
 
+learns_server_step_by_default = _since(7)
+"""A federation that names no aggregation rule uses `learned_step`, instead of `fedlaw`."""
+
 # -- Version 7: search -------------------------------------------------------------------------------------------------
 
 finishes_from_supernet = _since(7)

@@ -10,10 +10,11 @@ import pytest
 
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.errors import UnsupportedRelease
-from ripieno.orchestrator.runs.lifecycle.existing_run_detection import find_existing_run
+from ripieno.orchestrator.runs.lifecycle.existing_run_detection import SpecMismatch, find_existing_run
 from ripieno.orchestrator.runs.lifecycle.run_folder_creation import build_start_record, create_run_folder
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+from ripieno.orchestrator.search.federated.trial_parameters import build_federated_settings
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.spec.multi_stage_specs import resolve_stage
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored, read_stored
@@ -40,6 +41,29 @@ def test_a_run_without_a_version_reads_as_1_and_its_command_still_finds_it(tmp_p
     folder = store(spec, spec.model_dump(mode="json", exclude={"behavior": True, "times": {"snapshot_s"}}))
     assert read_run(folder).spec.behavior == 1
     assert find_existing_run(spec, folder.name) == folder
+
+
+@pytest.mark.parametrize("behavior", [6, BEHAVIOR])
+def test_a_federation_that_named_no_rule_is_found_if_it_ran_the_default_of_its_time(
+    tmp_path: Path, behavior: int
+) -> None:
+    spec = Spec.model_validate({"task": "a:B", "state": str(tmp_path), "federate": {"workers": 1}})
+    stored = spec.model_dump(mode="json")
+    folder = store(spec, {**stored, "behavior": behavior, "federate": {**stored["federate"], "aggregation": "fedlaw"}})
+    if behavior == BEHAVIOR:
+        with pytest.raises(SpecMismatch, match=r"federate\.aggregation"):
+            find_existing_run(spec, folder.name)
+    else:
+        assert find_existing_run(spec, folder.name) == folder
+
+
+@pytest.mark.parametrize(("rule", "sent"), [("fedlaw", None), ("learned_step", "learned_step"), ("fedavg", "fedavg")])
+def test_the_work_of_a_federated_trial_names_every_rule_but_the_earlier_default(rule: str, sent: str | None) -> None:
+    search = {"method": "grid", "space": {"seed": {"choice": [0]}}}
+    spec = Spec.model_validate({"task": "a:B", "federate": {"workers": 1, "aggregation": rule}, "search": search})
+    section = build_federated_settings(spec).options["federate"]
+    assert isinstance(section, dict)
+    assert section.get("aggregation") == sent
 
 
 def test_the_stages_of_a_stored_chain_keep_its_version() -> None:

@@ -102,7 +102,7 @@ def check_example(output, folder):
     printed = dict(re.findall(r"^r-\w+-(\w+) +done +test accuracy ([\d.]+)", output, re.MULTILINE))
     assert [*printed] == ["train", "federate", "search", "ensemble"], output
     assert min(map(float, printed.values())) > 0.7
-    for label, method in {"train": "dynamic", "federate": "fedlaw_checked", "search": "autohas"}.items():
+    for label, method in {"train": "dynamic", "federate": "learned_step", "search": "autohas"}.items():
         assert re.search(rf"-{label} +done .* {method}", output)
     (manifest,) = folder.glob("runs/*-ensemble/results/merge.json")
     merged = json.loads(manifest.read_text())

@@ -47,6 +47,7 @@ def federated(state: Path, **federate: Any) -> Spec:
 RULES: dict[str, dict[str, Any]] = {
     "fedavg": {"aggregation": "fedavg"},
     "fedlaw": {"aggregation": "fedlaw"},
+    "default": {},
     "fine tuning": {"aggregation": "fine_tuning"},
     "scaffold, half of the clients": {
         "aggregation": "scaffold",
@@ -63,7 +64,7 @@ RULES: dict[str, dict[str, Any]] = {
 }
 
 
-OFTEN = ("fedlaw", "scaffold, half of the clients", "buffered", "dynamic", "three clients at once")
+OFTEN = ("default", "fedlaw", "scaffold, half of the clients", "buffered", "dynamic", "three clients at once")
 
 
 @pytest.mark.parametrize("rule", [*OFTEN, *soak_only(*(rule for rule in RULES if rule not in OFTEN))])
@@ -88,6 +89,18 @@ def test_a_truncated_journal_gives_tables_of_its_remaining_rounds(tmp_path: Path
     known = pa.ipc.open_file(str(outcome.folder / "results" / "rounds.arrow")).read_all()["round"].to_pylist()
     assert 0 < len(known) < 6
     assert known[-1] == 6
+
+
+def test_the_default_rules_momentum_survives_interruptions(tmp_path: Path) -> None:
+    spec = federated(tmp_path, rounds=4)
+    whole = start(spec, open_pool=open_inline_pool)
+    outcome = start(spec, open_pool=open_inline_pool, observers=[stop := StopAfter(20)], stop=stop)
+    assert outcome.outcome == "interrupted"
+    while outcome.outcome == "interrupted":
+        outcome = resume(outcome.folder, open_pool=open_inline_pool, observers=[stop := StopAfter(20)], stop=stop)
+    assert outcome.weights_sha256 == whole.weights_sha256 != ""
+    rounds = pa.ipc.open_file(str(outcome.folder / "results" / "rounds.arrow")).read_all()
+    assert rounds["server_beta"].to_pylist()[-1] > 0
 
 
 def test_equal_specs_give_equal_weights_and_another_seed_does_not(tmp_path: Path) -> None:
@@ -145,7 +158,7 @@ def test_the_partition_and_rounds_are_written_as_tables_and_plots(tmp_path: Path
         shares = pa.ipc.open_file(file).read_all().to_pylist()
     for round_ in (1, 2, 3):
         assert sum(row["lambda"] for row in shares if row["round"] == round_) == pytest.approx(1)
-    assert {"gamma", "coherence", "update_norm", "loss_sd", "proxy_loss_after"} <= rounds[0].keys()
+    assert {"server_beta", "server_tau", "coherence", "update_norm", "loss_sd", "proxy_loss_after"} <= rounds[0].keys()
     assert dict(outcome.rows)["client updates"] == "30 in 3 rounds"
 
 

@@ -154,7 +154,7 @@ def test_rules_and_quorums_train_clients_that_keep_their_state(describe, federat
     assert outcome.outcome == "done", outcome.reason
     assert outcome.metrics["clients_accuracy"] > 70
     assert outcome.metrics["clients_visits"] > 1
-    assert (spec.federate.aggregation.name == "fedlaw") == ("task" in federate)
+    assert (spec.federate.aggregation.name == "learned_step") == ("task" in federate)
 
 
 def test_an_app_without_evaluate_trains(describe):

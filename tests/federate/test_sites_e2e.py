@@ -25,7 +25,7 @@ ROUNDS = 4
 
 @pytest.mark.timeout(600)  # it takes 36 s of CPU, and machines may be busy
 def test_weights_equal_the_replay_after_sites_and_server_are_killed(ray_cluster: str, tmp_path: Path) -> None:
-    options = "aggregation: {fedlaw: {epochs: 2}}\n      compression: int8"
+    options = "aggregation: {learned_step: {steps: 2}}\n      compression: int8"
     stage = BlockingSites(tmp_path, ray_cluster, RUN, SITES, ROUNDS, options)
     stage.hold("west")
     with ExitStack() as stack:

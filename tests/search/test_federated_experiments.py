@@ -132,6 +132,7 @@ def test_ditto_and_moon_extend_fedavg(run):
     [
         {"aggregation": "scaffold"},
         {"aggregation": {"fedlaw": {"epochs": 2}}, "proxy": {"samples": 50}},
+        {"aggregation": "learned_step", "proxy": {"samples": 50}},
         {"personal": ["head.*"], "compression": "int8"},
         {"together": 2, "draw": {"by": "samples", "dropout": 0.2}, "server_optimizer": {"name": "adam", "lr": 0.01}},
     ],
@@ -245,11 +246,23 @@ def test_results_name_the_fedlaw_rule_and_count_the_servers_training(run):
     assert all(point["lambda"] == rounds[point["round"] - 1][f"lambda.{point['client']}"] for point in points)
 
 
+@pytest.mark.slow
+def test_a_table_has_the_coefficients_of_each_learned_rule(run):
+    rounds = read_rows(run(DIGITS, {**SMALL, "aggregation": "learned_step"}), "rounds.arrow")
+    points = read_rows(run(DIGITS, {**SMALL, "aggregation": ["fedlaw_paper", "learned_step"]}), "fedlaw.arrow")
+    learned = [point for point in points if point["row"] == "learned_step"]
+    assert len(learned) == 9
+    for name in ("server_beta", "server_tau"):
+        assert all(point[name] == rounds[point["round"] - 1][name] for point in learned)
+    assert all((point["gamma"] is None) == (point in learned) for point in points)
+
+
+@pytest.mark.parametrize("rule", ["fedlaw", "learned_step"])
 @pytest.mark.parametrize(
     ("task", "samples", "cause"), [(DIGITS, 10, "fewer than 20"), (TASKS + "OtherProxy", 100, "another distribution")]
 )
-def test_the_summary_and_the_table_name_a_bad_proxy_set(run, task, samples, cause):
-    federate = {**SMALL, "rounds": 2, "aggregation": "fedlaw", "proxy": {"samples": samples}}
+def test_the_summary_and_the_table_name_a_bad_proxy_set(run, task, samples, cause, rule):
+    federate = {**SMALL, "rounds": 2, "aggregation": rule, "proxy": {"samples": samples}}
     assert cause in dict(run(task, federate).rows)["warning"]
     table = run(task, federate, search={"method": "grid", "space": {"seed": {"choice": [0]}}})
     assert cause in read_rows(table, "table.csv")[0]["problems"]

@@ -150,7 +150,7 @@ CASES: list[tuple[dict[str, Any], str]] = [
     ),
     (
         {"personal": ["2.*"]},
-        "federate.personal … fedlaw … fedavg",
+        "federate.personal … learned_step … fedavg",
     ),
     (
         {"aggregation": "feddyn", "personal": ["2.*"]},
@@ -162,7 +162,7 @@ CASES: list[tuple[dict[str, Any], str]] = [
     ),
     (
         {"privacy": {}},
-        "federate.privacy … fedlaw … federate.aggregation … fedavg",
+        "federate.privacy … learned_step … federate.aggregation … fedavg",
     ),
     (
         {"aggregation": "fedavg", "privacy": {}, "deadline_s": 2.0},

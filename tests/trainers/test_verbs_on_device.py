@@ -80,6 +80,7 @@ RUNS = {
     "compression": (Blobs, "train", {**TRAIN, "compression": "int8"}, "gradient"),
     "summary": (OwnLoss, "train", TRAIN, "summarise"),
     "default loss of pixels": (Pixels, "train", TRAIN, "gradient"),
+    "learned step": (Blobs, "federate", {**FEDERATE, "proxy": {"samples": 24}}, "combine"),
     "fedlaw": (Blobs, "federate", {**FEDERATE, "aggregation": {"fedlaw": {"epochs": 2, "fine_tune": True}}}, "combine"),
     "scaffold": (Blobs, "federate", {**FEDERATE, "aggregation": "scaffold"}, "partition local_update"),
     "feddyn": (Blobs, "federate", {**FEDERATE, "aggregation": "feddyn"}, "local_update"),

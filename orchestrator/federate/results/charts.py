@@ -8,7 +8,7 @@ from math import ceil, nan
 from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.engine.core.messages import Row
-from ripieno.orchestrator.federate.results.proxy_summary import KEPT
+from ripieno.orchestrator.federate.results.proxy_summary import BETA, COEFFICIENTS, KEPT, TAU
 from ripieno.orchestrator.runtime.result_files.chart_types import Chart, Heatmap, Series, build_band
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ def chart_evaluations(rows: Sequence[Row]) -> Chart:
 
 
 def chart_clients(table: pa.Table) -> Iterator[Chart]:
-    """Chart the columns of rounds.arrow: the clients' losses, their coherence, and FedLAW's gamma."""
+    """Chart the columns of rounds.arrow: the clients' losses, their coherence, and the rule's coefficients."""
     columns = {name: [nan if v is None else v for v in values] for name, values in table.to_pydict().items()}
     rounds = [int(number) for number in columns.get("round", ())]
     if "loss" in columns:
@@ -62,6 +62,8 @@ def chart_clients(table: pa.Table) -> Iterator[Chart]:
             "factor γ by which the aggregation rule FedLAW multiplies the averaged weights",
             1,
         ),
+        (BETA, *COEFFICIENTS[BETA], 0),
+        (TAU, *COEFFICIENTS[TAU], 0),
     ):
         if name in columns:
             reference = Series([rounds[0], rounds[-1]], [neutral] * 2, color="gray", kind="dashed")

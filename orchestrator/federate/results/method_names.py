@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ripieno._shared import behaviors
 from ripieno.orchestrator.spec import Federate
+from ripieno.trainers.aggregation.learned_step import LearnedStep
 
 METHOD_TAG = "ripieno.aggregation"
 
@@ -11,6 +12,8 @@ METHOD_TAG = "ripieno.aggregation"
 def describe_departure(federate: Federate, behavior: int) -> str:
     """Say how a federation's rule differs from what its name suggests, or return ""."""
     aggregation = federate.aggregation
+    if aggregation.rule is LearnedStep:
+        return "an extension of FedLAW (fedlaw_paper): it also learns server momentum, and trains on the proxy set"
     if aggregation.method == "fedlaw_checked":
         return "not the published FedLAW (fedlaw_paper): it checks each gain, and can train the model on the proxy set"
     if aggregation.name == "fedlaw":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from statistics import fmean
 
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import Pairs
 
@@ -10,12 +11,24 @@ KEPT = "fedlaw_kept"
 KEPT_ROUNDS = "fedlaw_kept_rounds"
 TRAINED = "fine_tuned"
 TRAINED_ROUNDS = "server_trained_rounds"
-GAMMA = "gamma"
+GAMMA, BETA, TAU = "gamma", "server_beta", "server_tau"
+COEFFICIENTS = {
+    GAMMA: ("scale γ", "the factor on the averaged weights"),
+    BETA: ("momentum β", "the share of the previous step that the server repeats"),
+    TAU: ("training τ", "the factor on the server's own training"),
+}
+"""The title and meaning of the scalars that a rule can learn besides λ, by metric."""
+
+GUARDED = "guarded"
 LACKS = "proxy_lacks."  # prefix of a class without proxy samples
 
 PROBLEMS = {
-    "proxy_too_small": "federate.proxy has fewer than 20 samples, too few for FedLAW's held-out check, so fedlaw used "
+    "proxy_too_small": "federate.proxy has fewer than 20 samples, too few for a held-out check, so the server used "
     "FedAvg. Give the server more samples",
+    "proxy_not_finite": "the loss of FedAvg's model on federate.proxy was NaN or Inf, so the server could not improve "
+    "on that model. Check the validation split, and lower federate.local.optimizer.lr",
+    "proxy_rebalanced": "federate.proxy.balanced counts all classes equally, but the validation split is imbalanced, "
+    "so the model overestimates rare classes. If that is not intended, remove federate.proxy.balanced",
     "proxy_shifted": "federate.proxy (from the validation split) seems to have another distribution than the training "
     "split, and the server pulls the model toward it. If that is not intended, set federate.aggregation to fedavg",
 }
@@ -50,7 +63,16 @@ def summarize_proxy_use(rounds: Sequence[Mapping[str, float]]) -> Pairs:
         tuned = sum(bool(metrics.get(TRAINED)) and not metrics[KEPT] for metrics in rounds)
         others = f"a fine-tuned FedAvg in {tuned:,}, plain FedAvg in {len(rounds) - kept - tuned:,}"
         rows.append((KEPT_ROUNDS.replace("_", " "), f"{kept:,} of {len(rounds):,}; {others}"))
+    rows += _summarize_learned_steps([metrics for metrics in rounds if BETA in metrics])
     if TRAINED_ROUNDS in counts:
         rows.append(("server trained", f"on the proxy set in {counts[TRAINED_ROUNDS]:,} of {len(rounds):,} rounds"))
     names = dict.fromkeys(name for metrics in rounds for name in metrics if is_proxy_problem(name))
     return [*rows, *(("warning", text) for text in describe_proxy_problems(names))]
+
+
+def _summarize_learned_steps(rounds: Sequence[Mapping[str, float]]) -> Iterator[tuple[str, str]]:
+    if not rounds:
+        return
+    beta, tau = (fmean(metrics[name] for metrics in rounds) for name in (BETA, TAU))
+    plain = f"plain FedAvg in {sum(metrics[GUARDED] for metrics in rounds):,.0f} of {len(rounds):,} rounds"
+    yield "server step", f"momentum β {beta:.2f} and own training τ {tau:.2f} on average; {plain}"

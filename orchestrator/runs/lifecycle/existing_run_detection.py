@@ -20,6 +20,7 @@ from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.runtime.models.previous_stage_artifacts import resolve_previous
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.federate_section import EARLIER_AGGREGATION
 from ripieno.orchestrator.spec.merge_section import Merge
 from ripieno.orchestrator.spec.search_section import DEFAULT_TRIALS, MAX_TRIALS
 from ripieno.orchestrator.spec.stored_spec_loading import restore_search_defaults
@@ -101,7 +102,7 @@ def find_existing_run(spec: Spec, name: str, open_keys: Iterable[str] = ()) -> P
     except BadInput:  # the runs that it started from may be on another machine, but it keeps copies of its inputs
         has_inputs = False
     has_inputs = has_inputs and not _took_trials_so_far(stored, spec, requested)
-    found = diff_json(_dump_for_comparison(stored), _dump_for_comparison(requested))
+    found = diff_json(*(_dump_for_comparison(item, stored.behavior) for item in (stored, requested)))
     keys = tuple(
         difference.name
         for difference in found
@@ -132,13 +133,16 @@ def _list_origins(merge: Merge) -> set[str]:
     return {source if isinstance(source, str) else source.run or source.path for source in sources}
 
 
-def _dump_for_comparison(spec: Spec) -> dict[str, Any]:
-    """Dump a spec, with `together: auto` as 1. That was the default before, and it gives the same weights."""
+def _dump_for_comparison(spec: Spec, behavior: int) -> dict[str, Any]:
+    """Dump a spec with the default rule of this `behavior`. `together: auto` becomes 1, as it gives equal weights."""
     data = spec.model_dump(mode="json")
     del data["schedule"]["after"]  # a controller adds the runs whose models the spec names
     if data["flower"]:  # these follow from the machine and from `resources`
         del data["flower"]["workers"], data["flower"]["server_on_worker"]
-    for stage in (data, *data["then"]):
+    for stage, federate in zip((data, *data["then"]), (item.federate for item in (spec, *spec.then)), strict=True):
+        is_open = federate is not None and "aggregation" not in federate.model_fields_set
+        if is_open and not behaviors.learns_server_step_by_default(behavior):
+            stage["federate"]["aggregation"] = EARLIER_AGGREGATION
         if stage["federate"] and stage["federate"]["together"] == "auto":
             stage["federate"]["together"] = 1
     return data

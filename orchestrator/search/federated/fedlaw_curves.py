@@ -1,4 +1,4 @@
-"""FedLAW's γ and λ by round, for the rows of a comparison table."""
+"""The coefficients of FedLAW and its extensions by round, for the rows of a comparison table."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 import pyarrow as pa
 
 from ripieno.orchestrator.federate.results.charts import chart_client_weights
-from ripieno.orchestrator.federate.results.proxy_summary import GAMMA
+from ripieno.orchestrator.federate.results.proxy_summary import COEFFICIENTS
 from ripieno.orchestrator.federate.strategy.settings_and_metrics import LAMBDA
 from ripieno.orchestrator.runtime.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.runtime.result_files.chart_types import PALETTE, Chart, Series
@@ -28,7 +28,8 @@ def write_fedlaw_curves(rows: Mapping[str, Sequence[Trial]], folder: Path) -> No
     if not learned:
         return
     points = [{"row": label, **point} for label in learned for trial in learned[label] for point in _list_points(trial)]
-    write_arrow(pa.Table.from_pylist(points), folder / "fedlaw.arrow")
+    names = dict.fromkeys(name for point in points for name in point)  # rules have different coefficients
+    write_arrow(pa.table({name: [point.get(name) for point in points] for name in names}), folder / "fedlaw.arrow")
     charts = [chart for label in islice(learned, MAX_PLOTTED_ROWS) for chart in _chart_row(label, learned[label])]
     draw_charts(charts, folder / "fedlaw.png")
 
@@ -38,7 +39,7 @@ def _list_points(trial: Trial) -> list[dict[str, Any]]:
         {
             "seed": trial.config.get(SEED),
             "round": round_,
-            "gamma": mixture[GAMMA],
+            **{coefficient: mixture[coefficient] for coefficient in COEFFICIENTS if coefficient in mixture},
             "client": name.removeprefix(LAMBDA),
             "lambda": share,
         }
@@ -49,11 +50,15 @@ def _list_points(trial: Trial) -> list[dict[str, Any]]:
 
 
 def _chart_row(label: str, trials: Sequence[Trial]) -> Iterator[Chart]:
-    lines = []
-    for trial, color in zip(trials, cycle(PALETTE)):
-        rounds = [round_ for round_, _ in trial.mixtures]
-        scales = [mixture[GAMMA] for _, mixture in trial.mixtures]
-        lines.append(Series(rounds, scales, f"seed {trial.config[SEED]}" if SEED in trial.config else "", color))
-    yield Chart(f"{label}: scale γ", "the factor on the averaged weights", lines, "round", "γ", per_row=2)
+    for name, (title, caption) in COEFFICIENTS.items():
+        if name in trials[0].mixtures[0][1]:
+            lines = [_draw_line(trial, name, color) for trial, color in zip(trials, cycle(PALETTE))]
+            yield Chart(f"{label}: {title}", caption, lines, "round", title[-1], per_row=2)
     for chart in chart_client_weights(pa.Table.from_pylist(_list_points(trials[0]))):
         yield replace(chart, title=f"{label}: {chart.title}, first seed")
+
+
+def _draw_line(trial: Trial, name: str, color: str) -> Series:
+    rounds = [round_ for round_, _ in trial.mixtures]
+    values = [mixture[name] for _, mixture in trial.mixtures]
+    return Series(rounds, values, f"seed {trial.config[SEED]}" if SEED in trial.config else "", color)

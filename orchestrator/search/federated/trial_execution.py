@@ -21,6 +21,7 @@ from ripieno.orchestrator.search.federated.flower_server_simulation import Flowe
 from ripieno.orchestrator.search.federated.trial_simulation import Simulation
 from ripieno.orchestrator.search.strategy.trial_records import DIVERGED_IN, FINAL, TESTED, TRAFFIC, UNTRAINED, WROTE
 from ripieno.orchestrator.spec import Federate, Spec
+from ripieno.orchestrator.spec.federate_section import EARLIER_AGGREGATION
 from ripieno.orchestrator.spec.federated_search import SEED, configure_federation
 from ripieno.trainers import Context, Split, Tensors
 from ripieno.trainers.errors import ClientResultInvalid
@@ -47,7 +48,8 @@ class FederatedTrialParams(TrialParams, frozen=True, kw_only=True):
 
     def configure(self) -> Federate:
         """Return the trial's own `federate` section."""
-        return Federate.model_validate(configure_federation(Federate.model_validate(self.federate), self.config))
+        base = Federate.model_validate({"aggregation": EARLIER_AGGREGATION, **self.federate})
+        return Federate.model_validate(configure_federation(base, self.config))
 
 
 def run_segment(inputs: Mapping[str, Tensors], request: FederatedTrialParams, context: Context) -> Outputs:

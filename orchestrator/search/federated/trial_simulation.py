@@ -10,7 +10,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.messages import Cause, Ref, Result, Work, WorkerAvailability, WorkResult
-from ripieno.orchestrator.federate.results.proxy_summary import GAMMA, KEPT, TRAINED, is_proxy_problem
+from ripieno.orchestrator.federate.results.proxy_summary import COEFFICIENTS, KEPT, TRAINED, is_proxy_problem
 from ripieno.orchestrator.federate.strategy.client_evaluation import ClientEvaluation
 from ripieno.orchestrator.federate.strategy.fedbuff import BufferedFederation
 from ripieno.orchestrator.federate.strategy.settings_and_metrics import LAMBDA
@@ -146,8 +146,8 @@ class Simulation:
         if TRAINED in metrics:
             progress.trained_rounds = (progress.trained_rounds or 0.0) + metrics[TRAINED]
         shares = sorted((name for name in metrics if name.startswith(LAMBDA)), key=metrics.__getitem__)
-        if shares and GAMMA in metrics:
-            self.metrics = {MIXTURE + name: metrics[name] for name in (GAMMA, *shares[-MAX_REPORTED_SHARES:])}
+        if shares and (learned := [name for name in COEFFICIENTS if name in metrics]):
+            self.metrics = {MIXTURE + name: metrics[name] for name in (*learned, *shares[-MAX_REPORTED_SHARES:])}
 
 
 def _count_traffic(

@@ -15,6 +15,7 @@ from torch.utils.data import TensorDataset
 from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import Split, Task, fingerprint
 from ripieno.trainers.aggregation.learned_step_state import History
+from ripieno.trainers.aggregation.proxy_distribution_shift import is_shifted
 from ripieno.trainers.training.federated_server_data import Proxy
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
@@ -271,6 +272,12 @@ def test_a_proxy_loss_that_is_not_finite_gives_fedavg_and_says_why() -> None:
 def test_a_balanced_proxy_set_is_flagged_on_imbalanced_data(shares: tuple[float, ...], is_flagged: bool) -> None:
     federation = train(LEARNED, Blobs(shares=shares), 1, proxy_balanced=True)
     assert ("proxy_rebalanced" in federation.metrics) == is_flagged
+
+
+def test_wrong_class_shares_in_the_validation_split_are_detected() -> None:
+    for server_shares, expected in (((1, 1, 1, 1), True), ((), False)):
+        federation = make_federation(LEARNED, Blobs(shares=(30, 6, 2, 1), server_shares=server_shares))
+        assert is_shifted(make_proxy(federation), federation.weights) == expected
 
 
 @pytest.mark.parametrize("factor", [-100.0, 1000.0])
