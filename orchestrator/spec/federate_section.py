@@ -252,6 +252,16 @@ class Aggregation(OneOf):
 EARLIER_AGGREGATION = "fedlaw"
 """The default of `federate.aggregation` in runs without `behaviors.learns_server_step_by_default`."""
 
+
+def name_earlier_aggregation(data: Any) -> Any:
+    """Return unvalidated spec data with `EARLIER_AGGREGATION` in each stage's federation that names no rule."""
+    if isinstance(data, dict) and isinstance(data.get("federate"), dict):
+        data = {**data, "federate": {"aggregation": EARLIER_AGGREGATION, **data["federate"]}}
+    if isinstance(data, dict) and isinstance(data.get("then"), list):
+        data = {**data, "then": [name_earlier_aggregation(stage) for stage in data["then"]]}
+    return data
+
+
 Round: TypeAlias = Annotated[int, Field(ge=0, le=1_000_000_000)]
 
 

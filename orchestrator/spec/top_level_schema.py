@@ -21,7 +21,7 @@ from ripieno.orchestrator.spec.compress_section import Compress
 from ripieno.orchestrator.spec.distributed_backend_options import Trainer, count_ranks
 from ripieno.orchestrator.spec.environment_section import Environment
 from ripieno.orchestrator.spec.external_program_section import Command
-from ripieno.orchestrator.spec.federate_section import Federate
+from ripieno.orchestrator.spec.federate_section import Federate, name_earlier_aggregation
 from ripieno.orchestrator.spec.federated_search import count_first_population, expand_federated_search
 from ripieno.orchestrator.spec.federated_server_section import Serve
 from ripieno.orchestrator.spec.flower_section import WORKER_TASK, Flower
@@ -64,6 +64,14 @@ class OneVerb(Section):
             case {"behavior": int(behavior)} if not behaviors.proposes_with_tpe(behavior):
                 later = {"then": [*map(name_method, value["then"])]} if isinstance(value.get("then"), list) else {}
                 return {**name_method(value), **later}
+        return value
+
+    @model_validator(mode="before")
+    @classmethod
+    def _keep_earlier_aggregation(cls, value: Any) -> Any:
+        match value:
+            case {"behavior": int(behavior)} if not behaviors.learns_server_step_by_default(behavior):
+                return name_earlier_aggregation(value)
         return value
 
     @model_validator(mode="before")

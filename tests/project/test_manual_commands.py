@@ -166,14 +166,14 @@ def test_the_federated_tutorial_supports_its_conclusions(tmp_path: Path) -> None
         {row["aggregation"]: float(row[f"{column}_mean"]) for row in rows}
         for column in ("test_accuracy", "test_loss", "rounds_to_target", "bytes_to_target")
     )
-    assert accuracy["scaffold"] == max(accuracy.values())
+    assert accuracy["scaffold"] > accuracy["fedavg"] + 0.01
     assert traffic["scaffold"] / rounds["scaffold"] == pytest.approx(2 * traffic["fedavg"] / rounds["fedavg"], rel=0.1)
     assert accuracy["fedprox mu=0.1"] == pytest.approx(accuracy["fedavg"], abs=0.01)
-    assert rounds["fedlaw_checked"] == min(rounds.values())
-    assert loss["fedlaw_checked"] < loss["fedavg"]
-    assert rounds["fedlaw_checked"] < rounds["server_steps"] < rounds["fedavg"]
-    assert accuracy["server_steps"] == pytest.approx(accuracy["fedlaw_checked"], abs=0.01)
-    assert rounds["fedlaw_checked lr=1e-14 epochs=1"] == rounds["fedlaw_checked"]
+    assert accuracy["learned_step"] == max(accuracy.values())
+    assert rounds["learned_step"] == min(rounds.values())
+    assert loss["learned_step"] < loss["fedavg"]
+    assert rounds["learned_step"] < rounds["server_steps"] < rounds["fedavg"]
+    assert rounds["learned_step"] < rounds["learned_step training_steps=0"] < rounds["fedavg"]
     assert rounds["server_steps"] < rounds["fedlaw_paper"]
     assert read_status(tmp_path / "runs/scaffold").metrics["clients_evaluated"] == 20
 
