@@ -253,6 +253,9 @@ GOALS = (
     Check("merge_speed", "`task_arithmetic` and `model_stock`: speed over mergekit's",
           select("times faster", method=("task_arithmetic", "model_stock")), "≥", 2),
     Check("merge_speed", "`dare_ties`: speed over mergekit's", select("times faster", method="dare_ties"), "≥", 5),
+    *(Check("merge_quality", f"An ensemble of twelve fine-tunes of MiniLM: points of accuracy above {text}",
+            subtract("accuracy %", "method", "ensemble", baseline, {"case": "trials"}), "≥", 0.5)
+      for baseline, text in (("best trial", "the best trial"), ("one long fine-tune", "one long fine-tune"))),
     # Scheduling and scale
     Check("scheduler", "The default policy if 10 % of the jobs resume: mean completion time over fair share's",
           select(COMPLETION, {"resuming, %": 10}), "≤", 1),

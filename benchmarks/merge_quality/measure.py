@@ -4,7 +4,8 @@ The tasks are Fashion-MNIST rotated, inverted, with noise, and restricted to hal
 four MLPs, each pair of MLPs, all four CNNs with BatchNorm, and two independently trained models of one task for each
 network. alpha is chosen on validation data, and accuracy is measured on test data.
 
-`--part training` instead compares merges with the training of one model.
+`--part training` instead compares merges with the training of one model, and `--part trials` merges the trials of a
+search that fine-tunes MiniLM.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from statistics import fmean, stdev
 from typing import Any
 
 from benchmarks.harness import Report
-from benchmarks.merge_quality import one_training
+from benchmarks.merge_quality import one_training, search_trials
 from benchmarks.merge_quality.fine_tuned_models import FineTunes, build_cnn, fine_tune_all, train_unrelated
 from benchmarks.merge_quality.image_tasks import FINE_TUNING, TASKS, Data, Network, Weights, accuracy, model
 from ripieno.trainers import make_deterministic
@@ -45,9 +46,11 @@ APART: Mapping[str, tuple[Mapping[str, Any], Sequence[float]]] = {"uniform": ({}
 
 def measure(*, quick: bool, part: str = "") -> Report:
     """Measure the mean accuracy over tasks, absolute and relative to each task's own fine-tune."""
-    if part not in ("", one_training.PART):
-        raise ValueError(f"--part must be {one_training.PART}, but is {part!r}")
+    if part not in ("", one_training.PART, search_trials.PART):
+        raise ValueError(f"--part must be {one_training.PART} or {search_trials.PART}, but is {part!r}")
     make_deterministic(1)
+    if part == search_trials.PART:
+        return Report("merge_quality", {"quick": quick, "part": part}, search_trials.compare(quick))
     seeds = range(FIRST_SEED, FIRST_SEED + (QUICK_SEEDS if quick else SEEDS))
     report = Report("merge_quality", {"quick": quick, "seeds": len(seeds), "fine-tuned": dict(FINE_TUNING)})
     if part:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from math import ceil
 from typing import TYPE_CHECKING
 
-from ripieno.orchestrator.merge.strategy.candidate_model import DATA_DEPENDENT_METHODS
+from ripieno.orchestrator.merge.strategy.candidate_model import DATA_DEPENDENT_METHODS, ENSEMBLING_METHODS
 from ripieno.orchestrator.runtime.strategy.batch_assignment import count_blocks_per_epoch
 from ripieno.orchestrator.runtime.verb.check_initial_weights import describe_origin, find_interface_error
 from ripieno.orchestrator.runtime.verb.check_optimizer import check_optimizer_section, check_scheduler
@@ -40,8 +40,10 @@ def check_merge(spec: Spec, context: Context | None) -> Iterator[Violation]:
             origin = describe_origin(spec, "source", model.open())
             if why := find_interface_error(origin, model.arguments or merge.model, context):
                 yield reject(keys, why, ("task",))
-        if any("ensemble" in recipe for recipe in merge.method):
+        if any(ENSEMBLING_METHODS & recipe.keys() for recipe in merge.method):
             yield from _check_member_outputs(context, merge, sources)
+        if any("distill" in recipe for recipe in merge.method):
+            yield from _check_distillation(context)
         yield from _check_source_data(context, merge, len(sources) or merge.max_sources)
 
 
@@ -66,6 +68,21 @@ def _check_member_outputs(context: Context, merge: Merge, sources: Sequence[Spec
         widths = ", ".join(f"{named.found.name} has {width}" for width, named in by_width.items())
         why = f"differ in their numbers of classes or outputs: {widths}. An ensemble needs the same classes in all."
         yield reject(("merge", "sources"), why)
+
+
+def _check_distillation(context: Context) -> Iterator[Violation]:
+    """Check that there is training data, and that a student could keep what the ensemble provides."""
+    keys, fix = ("merge", "method"), "Use ensemble instead"
+    if context.task.quantiles:
+        why = f"is distill, but a student would lose the ensemble's calibration of the task's quantiles. {fix}."
+        yield reject(keys, why, ("task",))
+    try:
+        is_empty = not context.samples(Split.TRAIN)
+    except (Exception, SystemExit):  # errors of the user's dataset are reported elsewhere
+        return
+    if is_empty:
+        why = f"is distill, which trains on the training split, but that is empty. {fix}, or provide training data."
+        yield reject(keys, why, ("task",))
 
 
 def _check_source_data(context: Context, merge: Merge, sources: int) -> Iterator[Violation]:
@@ -102,10 +119,10 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
         model=merge.build_arguments
         if parents is not None
         else get_common_arguments(merge, find_merge_inputs(spec).all),
-        trained_splits=(Split.TRAIN,) if parents is not None or named & DATA_DEPENDENT_METHODS else (),
+        trained_splits=(Split.TRAIN,) if parents is not None or named & {*DATA_DEPENDENT_METHODS, "distill"} else (),
         batch_size=64 if parents is None else min(parents.micro_batch_size or parents.batch_size, parents.batch_size),
         optimizers={} if parents is None else {"optimizer": parents.optimizer.settings},
-        predicts="ensemble" in named,
+        predicts=bool(named & ENSEMBLING_METHODS),
         flips=merge.negative_flips is not None,
     )
     return StageDryRun(plan, {"optimizer": ("merge", "parents", "optimizer")}, ((("merge",), merge),))

@@ -14,7 +14,7 @@ from ripieno.orchestrator.spec.schema_generation import TrainSection
 from ripieno.orchestrator.spec.shared_sections import ByMetric, Optimizer, Section, VerbSection, Workers
 from ripieno.orchestrator.spec.train_section import Schedule
 
-ANY_ARCHITECTURE = frozenset({"ensemble", "best_source"})
+ANY_ARCHITECTURE = frozenset({"ensemble", "distill", "best_source"})
 """Methods whose sources may have different architectures."""
 
 AUTO_ENSEMBLE: tuple[tuple[str, dict[str, JsonValue]], ...] = (

@@ -201,6 +201,7 @@ MERGE: Options = {
         [{"dare": {"seed": [0, 1]}}, "breadcrumbs", {"ensemble": {"weights": ["greedy", "stacked", "equal"]}}],
         [{"iso_c": {"alpha": {"float": [0.5, 1]}}}, "iso_cts", "tsv_m", "wudi"],
         ["slerp", "nuslerp", "karcher", {"ema": {"decay": 0.5}}, "lawa"],
+        {"distill": {"epochs": 0.5, "lr": 0.001}},
         [{"atlas": {"steps": 5}}, {"fisher": {"samples": 50}}, {"regmean": {"samples": 100}}, "git_re_basin"],
     ],
     "negative_flips": [0.0, 0.05],

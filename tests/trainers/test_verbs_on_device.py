@@ -115,8 +115,8 @@ RUNS = {
     "ensemble": (
         Blobs,
         "merge",
-        {**MERGE, "method": ["uniform", "ensemble", "best_source"]},
-        "predict ensemble best_source",
+        {**MERGE, "method": ["uniform", "ensemble", "best_source", {"distill": {"epochs": 1, "lr": 0.01}}]},
+        "predict ensemble best_source distill",
     ),
 }
 OFTEN = ("gradients", "default loss of pixels", "fedlaw", "stacked with own loss", "autohas", "soup")

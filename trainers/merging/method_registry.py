@@ -49,6 +49,23 @@ ENSEMBLE = Recipe(
 )
 """A weighted mean of predictions, by default optimal on validation data. As large as all sources together."""
 
+DISTILL = Recipe(
+    "distill",
+    "arXiv:1503.02531",
+    needs_base=False,
+    fewest=2,
+    most=None,
+    schema={
+        "weights": Option(Literal["exact", "greedy", "equal"], "exact"),
+        "epochs": Option(Annotated[float, Meta(gt=0, le=1e6)], 5.0),
+        "lr": Option(Annotated[float, Meta(gt=0, le=10)] | Literal["auto"], "auto"),
+        "batch_size": Option(Annotated[int, Meta(ge=1, le=1_000_000_000)], 32),
+        "teacher": Option(Annotated[float, Meta(gt=0, le=1)], 0.5),
+        "temperature": Option(Annotated[float, Meta(ge=0.1, le=100)], 2.0),
+    },
+)
+"""The best source, trained further toward the predictions of the ensemble of all sources. As large as one source."""
+
 BEST_SOURCE = Recipe("best_source", "", needs_base=False, fewest=1, most=None, schema={})
 """The source that scores best on validation data, unchanged. It wins if no other listed method beats it."""
 
@@ -117,6 +134,7 @@ RECIPES: Mapping[str, Recipe] = Registry(
             recipe.name: recipe
             for recipe in (GREEDY_SOUP, ENSEMBLE, BEST_SOURCE, ATLAS, FISHER, REGMEAN, REGMEAN_PLUSPLUS, GIT_RE_BASIN)
         },
+        DISTILL.name: DISTILL,
     },
 )
 

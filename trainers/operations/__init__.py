@@ -36,6 +36,7 @@ from ripieno.trainers.operations.lr_range_test import run_range_test
 from ripieno.trainers.operations.merge.best_source import take_best_source
 from ripieno.trainers.operations.merge.cosine_similarity import compute_cosines
 from ripieno.trainers.operations.merge.data_free_merge import merge_models
+from ripieno.trainers.operations.merge.distillation import distill_ensemble
 from ripieno.trainers.operations.merge.ensemble import build_ensemble
 from ripieno.trainers.operations.merge.fisher_merging import run_fisher
 from ripieno.trainers.operations.merge.git_re_basin import run_git_re_basin
@@ -75,6 +76,7 @@ KINDS: Mapping[str, Kind] = {
     "compress_model": compress_model,
     "cosines": compute_cosines,
     "describe_model": describe_model,
+    "distill": distill_ensemble,
     "ensemble": build_ensemble,
     "evaluate": evaluate,
     "evaluate_client": with_own_training(evaluate_client, run_own_evaluation),

@@ -412,6 +412,10 @@ class HuggingFaceTask(Task):
         return getattr(type(self), method) is not getattr(HuggingFaceTask, method)
 
     @property
+    def _has_custom_loss(self) -> bool:
+        return self._overrides("loss")
+
+    @property
     def _aligns_classes(self) -> bool:
         return behaviors.aligns_head_classes(self._compute.behavior) and not self._has_earlier_model
 

@@ -360,6 +360,11 @@ class Task(ABC):
         return [argument.strip("_") for argument in inspect.signature(method).parameters] == ["model", "data"]
 
     @property
+    def _has_custom_loss(self) -> bool:
+        """False if the loss of class scores is their plain cross entropy."""
+        return type(self).loss is not Task.loss
+
+    @property
     def _has_custom_metrics(self) -> bool:
         return type(self).metrics is not Task.metrics
 

@@ -19,7 +19,7 @@ from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.merge.results.charts import chart_candidates, chart_cosines
 from ripieno.orchestrator.merge.results.chosen_method import CHOSEN_ROW, SOURCE_ROW
 from ripieno.orchestrator.merge.strategy.best_merge_selection import MergeStrategy
-from ripieno.orchestrator.merge.strategy.candidate_model import MergeEntry
+from ripieno.orchestrator.merge.strategy.candidate_model import ENSEMBLING_METHODS, MergeEntry
 from ripieno.orchestrator.merge.strategy.merge_settings import NEGATIVE_FLIPS
 from ripieno.orchestrator.merge.strategy.model_similarity_diagnostics import AFTER, BEFORE, COSINES
 from ripieno.orchestrator.runtime.models.model_reference_resolution import MLFLOW
@@ -146,6 +146,7 @@ def _summarize(
         *([("warning", f"equal weights are left out, because {failure}")] if failure else []),
         *_describe_flips(flips, source),
         *_suggest_equal_weights(strategy, chosen),
+        *_describe_cost(chosen),
         ("", _format_verdict(strategy, chosen, selection)),
     ]
 
@@ -153,11 +154,31 @@ def _summarize(
 def _format_verdict(strategy: MergeStrategy, chosen: MergeEntry, selection: SelectionMetric) -> str:
     if chosen.recipe == "best_source":
         return "no merged model is better on held-out validation data, so the result is the best input model"
+    if chosen.recipe == "greedy_soup" and len(chosen.members) == 1:
+        return _describe_single_soup(strategy, chosen)
     comparison = "better than" if strategy.is_better else "no better than"
     split_name = "validation data"
     if chosen.cross_fitted:  # the verdict uses held-out folds, not the metrics shown above
         split_name = f"held-out {split_name} ({format_metric(selection.metric, chosen.value(selection.metric))})"
     return f"the merged model is {comparison} the best input model on {split_name}"
+
+
+def _describe_single_soup(strategy: MergeStrategy, soup: MergeEntry) -> str:
+    """Say that nothing was merged, and name the methods that can still gain, unless they were tried."""
+    source = strategy.sources[soup.members[0]].label
+    text = f"the soup kept only {source}, so the result is that model, unchanged"
+    if any(choice.recipe in ENSEMBLING_METHODS for choice in strategy.settings.methods):
+        return text
+    return (
+        f"{text}. For classification or regression, an ensemble often gains where a soup does not: set merge.method "
+        "to {ensemble: {weights: auto}}, or to distill for a single model"
+    )
+
+
+def _describe_cost(chosen: MergeEntry) -> Pairs:
+    if chosen.recipe != "ensemble":
+        return []
+    return [("serving cost", f"{len(chosen.members)} forward passes per prediction")]
 
 
 def _suggest_equal_weights(strategy: MergeStrategy, chosen: MergeEntry) -> Pairs:
@@ -167,6 +188,8 @@ def _suggest_equal_weights(strategy: MergeStrategy, chosen: MergeEntry) -> Pairs
     if equal is None or score(equal.selection_metrics) <= score(chosen.selection_metrics):
         return []
     fix = "set the ensemble's weights to auto" if equal.recipe == "ensemble" else "add uniform to merge.method"
+    if chosen.recipe == "distill":
+        return [("", "the ensemble scores better than its student; if you can serve all sources, use ensemble")]
     return [("", f"equal weights score better on validation data; to let the run choose them, {fix}")]
 
 

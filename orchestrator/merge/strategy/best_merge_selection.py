@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from itertools import islice
 from math import isnan
@@ -26,6 +26,7 @@ from ripieno.orchestrator.engine.core.messages import (
 from ripieno.orchestrator.engine.spaces.merge_search_space import build_option_space
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.merge.strategy.candidate_model import (
+    ENSEMBLING_METHODS,
     MergeEntry,
     build_merge_request,
     make_baseline,
@@ -283,8 +284,12 @@ class MergeStrategy(Strategy):
             return self._request_evaluation(name, entry, "validation", all_at_once=True)
         if entry.requested:
             return ()
-        if entry.recipe == "ensemble" and not all(source.predictions for source in self.sources):
+        if entry.recipe in ENSEMBLING_METHODS and not all(source.predictions for source in self.sources):
             return self._request_predictions()
+        if entry.recipe == "distill":
+            if self.best_source is None:  # it is the student
+                return ()
+            entry.arguments = dict(self.best_source.arguments)
         entry.requested = True
         return [self._request_merge(name, entry)]
 
@@ -310,9 +315,11 @@ class MergeStrategy(Strategy):
         self._get_entry(name).predictions = completed.result.outputs["predictions"]
         state.num_predicted += 1
         if state.num_predicted == len(self.sources):
-            for number, entry in enumerate(state.candidates):
-                if entry.recipe == "ensemble":
-                    state.pending.append(f"candidate.{number}")
+            self._queue_candidates(ENSEMBLING_METHODS)
+
+    def _queue_candidates(self, recipes: Collection[str]) -> None:
+        numbers = (number for number, entry in enumerate(self.state.candidates) if entry.recipe in recipes)
+        self.state.pending.extend(map("candidate.{}".format, numbers))
 
     def _request_predictions(self) -> Iterable[Work]:
         span = {"split": "validation", "start": 0, "count": self.state.sources.samples["validation"]}
@@ -323,7 +330,8 @@ class MergeStrategy(Strategy):
                 yield self._make_work(f"source.{number}", "predict", {"weights": source.weights}, params)
 
     def _request_merge(self, name: str, entry: MergeEntry) -> Work:
-        return self._make_work(name, *build_merge_request(self.settings, entry, self.sources, self.state.sources.base))
+        base, best = self.state.sources.base, self.state.best_source
+        return self._make_work(name, *build_merge_request(self.settings, entry, self.sources, base, best))
 
     def _grow_soup(self) -> None:
         """Advance the greedy soup through the evaluated candidates, and create the next one."""
@@ -444,6 +452,7 @@ class MergeStrategy(Strategy):
                 state.best_source = scores.index(max(scores))
                 for index in self._best_source_places:
                     self._add_candidate(index, [state.best_source])
+                self._queue_candidates({"distill"})
         elif entry.recipe != "greedy_soup":
             self._compare(int(number))
             if entry.searched:

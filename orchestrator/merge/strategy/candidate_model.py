@@ -28,6 +28,9 @@ ENSEMBLE = "ensemble."
 MEMBERS = "ensemble.members"
 """The argument that makes a model an ensemble; see `trainers.models.model_construction`."""
 
+ENSEMBLING_METHODS = frozenset({"ensemble", "distill"})
+"""Merge methods that combine their sources' predictions."""
+
 DATA_DEPENDENT_METHODS = frozenset({"atlas", "fisher", "git_re_basin", "regmean", "regmean_plusplus"})
 """Merge methods that use training data. Each is an operation of the same name."""
 
@@ -151,9 +154,9 @@ def make_candidate(
 
 
 def make_baseline(settings: MergeSettings, sources: Sequence[MergeEntry], chosen: MergeEntry) -> MergeEntry:
-    """Create the equal-weights counterpart of the chosen candidate: an ensemble for an ensemble, or else a soup."""
+    """Create the equal-weights counterpart of the chosen candidate: an ensemble if it has one, or else a soup."""
     recipes = [choice.recipe for choice in settings.methods] if chosen.recipe == "best_source" else [chosen.recipe]
-    choice = EQUAL_ENSEMBLE if "ensemble" in recipes else UNIFORM_SOUP
+    choice = EQUAL_ENSEMBLE if ENSEMBLING_METHODS.intersection(recipes) else UNIFORM_SOUP
     entry = _make_merged_entry(settings, sources, choice, list(range(len(sources))))
     entry.is_baseline = True
     return entry
@@ -188,16 +191,18 @@ def _choose_soup_arguments(
 
 
 def build_merge_request(
-    settings: MergeSettings, entry: MergeEntry, sources: Sequence[MergeEntry], base: Ref
+    settings: MergeSettings, entry: MergeEntry, sources: Sequence[MergeEntry], base: Ref, best_source: int
 ) -> tuple[str, Mapping[str, Ref], Mapping[str, Any]]:
     """Return the operation that builds a candidate from the run's sources, with its inputs and parameters."""
     members = sources if entry.recipe == "best_source" else [sources[member] for member in entry.members]
     inputs = {f"source.{number}": source.weights for number, source in enumerate(members)}
-    if entry.recipe == "best_source":
-        selection = {"best": entry.members[0], "metric": settings.metric, "mode": settings.mode}
-        return "best_source", inputs, {"members": [source.arguments for source in sources], **selection}
-    if entry.recipe == "ensemble":
+    if entry.recipe in ENSEMBLING_METHODS:
         inputs |= {f"predictions.{number}": source.predictions for number, source in enumerate(members)}
+    if entry.recipe in ("best_source", "distill"):
+        selection = {"best": best_source, "metric": settings.metric, "mode": settings.mode}
+        options = {"options": entry.options} if entry.recipe == "distill" else {}
+        return entry.recipe, inputs, {"members": [source.arguments for source in sources], **selection, **options}
+    if entry.recipe == "ensemble":
         return "ensemble", inputs, {"members": entry.arguments[MEMBERS], "options": entry.options, "cross_fit": True}
     if base:
         inputs["base"] = base

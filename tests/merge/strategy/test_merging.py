@@ -337,7 +337,7 @@ def test_halving_rungs_have_enough_samples_and_finalists(trials: int, samples: i
 
 
 @given(
-    recipes=st.lists(st.sampled_from([*ALL, "best_source"]), min_size=1, max_size=3, unique=True),
+    recipes=st.lists(st.sampled_from([*ALL, "best_source", "distill"]), min_size=1, max_size=3, unique=True),
     seed=st.integers(0, 2**32),
     workers=st.integers(1, 9),
 )

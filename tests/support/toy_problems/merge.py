@@ -45,6 +45,12 @@ def _best_source(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int
     return {"weights": {"w": inputs[f"source.{params['best']}"]["w"].clone()}}, {}
 
 
+def _distill(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
+    """Move the best source halfway to the ensemble."""
+    teacher, metrics = _ensemble(inputs, params, seed, work_id)
+    return {"weights": {"w": (inputs[f"source.{params['best']}"]["w"] + teacher["weights"]["w"]) / 2}}, metrics
+
+
 def _atlas(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
     outputs, _ = _merge(inputs, {**params, "options": {"alpha": 0.5}}, seed, work_id)
     return outputs, {"better": 1.0}
@@ -63,6 +69,7 @@ KINDS: Kinds = {
     "ensemble": _ensemble,
     "cosines": _cosines,
     "best_source": _best_source,
+    "distill": _distill,
     "atlas": _atlas,
     "evaluate": evaluate,
 }
@@ -103,6 +110,7 @@ CASES: Mapping[str, Case] = {
             "atlas",
             "searched",
             "best_source",
+            "distill",
         ),
     }.items()
 }

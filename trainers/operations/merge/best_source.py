@@ -70,7 +70,12 @@ def _evaluate_folds(weights: Tensors, arguments: Mapping[str, Any], folds: int, 
 def _score(parts: Sequence[Tensors], request: BestSourceParams, context: Context) -> float:
     """Return the score of some folds together. Higher is better."""
     metrics = compute_validation_metrics(MetricState.from_parts(parts), context, request.metric)
-    value = metrics.get(f"validation_{request.metric}", nan)
+    return score_metrics(metrics, request.metric, request.mode)
+
+
+def score_metrics(metrics: Mapping[str, float], metric: str, mode: Literal["min", "max"]) -> float:
+    """Return the score of `validation_<metric>`. Higher is better, and a missing or non-finite value is lowest."""
+    value = metrics.get(f"validation_{metric}", nan)
     if not isfinite(value):
         return -inf
-    return value if request.mode == "max" else -value
+    return value if mode == "max" else -value

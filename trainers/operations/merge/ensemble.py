@@ -56,11 +56,7 @@ def build_ensemble(inputs: Mapping[str, Tensors], params: Mapping[str, Json], co
     request = msgspec.convert(params, EnsembleParams)
     delta = ENSEMBLE.options(request.options)["weights"]
     numbers = range(len(request.members))
-    predictions = [inputs[f"predictions.{number}"] for number in numbers]
-    kind = "values" if "values" in predictions[0] else "probabilities"
-    predicted = MemberPredictions.from_predictions(
-        [prediction[kind] for prediction in predictions], predictions[0]["targets"], context.task.quantiles
-    )
+    predicted = collect_member_predictions(inputs, len(numbers), context)
     require_calibration_samples(len(predicted.targets), predicted.quantiles)
     weights = fit_ensemble_weights(delta, predicted)
     arguments = {VALUES: 1} if predicted.is_regression else {}
@@ -76,6 +72,15 @@ def build_ensemble(inputs: Mapping[str, Tensors], params: Mapping[str, Json], co
         values = _cross_validate(whole, delta, predicted, context)
         metrics |= {f"cross_fitted.{name}": value for name, value in values.items()}
     return {"weights": whole.to_tensors(weights)}, metrics
+
+
+def collect_member_predictions(inputs: Mapping[str, Tensors], members: int, context: Context) -> MemberPredictions:
+    """Join the inputs "predictions.<n>". Raises PredictionsInvalid."""
+    predictions = [inputs[f"predictions.{number}"] for number in range(members)]
+    kind = "values" if "values" in predictions[0] else "probabilities"
+    return MemberPredictions.from_predictions(
+        [prediction[kind] for prediction in predictions], predictions[0]["targets"], context.task.quantiles
+    )
 
 
 @dataclass(frozen=True, slots=True)
