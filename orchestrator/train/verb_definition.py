@@ -30,6 +30,7 @@ from ripieno.orchestrator.spec.gradient_exchange_selection import (
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.spec.train_section import MAX_EPOCHS
 from ripieno.orchestrator.text_formatting import format_amount, format_count
+from ripieno.orchestrator.train.backup_workers.dynamic_backup_workers import Dynamic
 from ripieno.orchestrator.train.backup_workers.fixed_batch_deadline import FixedBatchDeadline
 from ripieno.orchestrator.train.preflight_checks import check_train, plan_dry_run
 from ripieno.orchestrator.train.spec_validation import validate_train
@@ -102,6 +103,7 @@ def _build_settings(spec: Spec) -> SyncTrainingSettings:
     waits_for_retries = bool(train.wait_for_retries)
     if behaviors.waits_for_retries(spec.behavior):
         waits_for_retries = train.waits_for_retries
+    decides_by_timings = waits_for_retries and isinstance(train.quorum.policy(), Dynamic)
     return SyncTrainingSettings(
         batch_size=train.batch_size,
         drop_last=train.drop_last,
@@ -114,6 +116,7 @@ def _build_settings(spec: Spec) -> SyncTrainingSettings:
         evaluate_every=train.evaluate_every.model_dump(),
         gradient_statistics=Need.GRADIENTS in train.quorum.needs and not train.replaces_stalled,
         statistics_every=statistics_every,
+        needs_variance=not (decides_by_timings and behaviors.omits_unused_variance(spec.behavior)),
         rough_norms=behaviors.allows_rough_norms(spec.behavior) and not train.fixed_gradients,
         seed_by_block=behaviors.seeds_gradients_by_block(spec.behavior),
         send_progress=behaviors.calls_step_hooks(spec.behavior),

@@ -354,6 +354,9 @@ allows_rough_mean_norm = _since(6)
 follows_moving_stragglers = _since(7)
 """If delays last, `dynamic` takes the first gradients instead of naming the slow workers, and decides again at once."""
 
+omits_unused_variance = _since(7)
+"""A step with one gradient is not compared with the previous step if `dynamic` decides by the timings alone."""
+
 follows_speed_jumps = _since(7)
 """`train.balance` adopts a jump of a worker's speed within a few steps."""
 

@@ -156,18 +156,19 @@ class Dynamic:
         n = evidence.present
         if now.step is None:
             return now.decided(n, "no statistics yet: no optimizer step has completed")
-        if not now.variances:
+        if not (now.variances or (evidence.follows_stragglers and now.causes)):
             return now.decided(n, "no statistics yet on the gradient variance")
         for_epochs = self.aim == "epochs"
         now = _refresh_times(now, evidence, overdue=2.0 if for_epochs else 1.0)
         if now.times is None or now.step is None:
             return now.decided(n, "no statistics yet on the speed of most workers")
-        progress = Progress(now.step, fmean(now.variances), now.losses.gap)
-        margin = MARGIN if evidence.tails_s else TOLERANCE  # runs of behavior 1 have no tails, and accept a 2% slowdown
-        choice = maximize_progress_rate(progress, now.times, keeps_up=for_epochs, margin=margin)
-        decision = Decision(choice.k, _explain_choice(choice, progress, now.times))
         times = now.times
-        if now.causes is not None:
+        if now.causes is None:
+            progress = Progress(now.step, fmean(now.variances), now.losses.gap)
+            margin = MARGIN if evidence.tails_s else TOLERANCE  # behavior 1 has no tails, and accepts a 2% slowdown
+            choice = maximize_progress_rate(progress, times, keeps_up=for_epochs, margin=margin)
+            decision = Decision(choice.k, _explain_choice(choice, progress, times))
+        else:
             decision = _skip_only_where_it_pays(
                 _maximize_throughput(times), now.causes, evidence.round - now.probed, times
             )

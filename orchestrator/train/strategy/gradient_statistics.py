@@ -17,11 +17,11 @@ def are_statistics_due(state: State, settings: SyncTrainingSettings) -> bool:
 
     That costs a copy of the mean gradient and several passes over the parameters; the gradient norms are free. Unless
     the quorum needs it in every step, it is done only in steps that count a single gradient of several, whose variance
-    can only come from the comparison.
+    can only come from the comparison, and only if the quorum reads that.
     """
     if state.exchange.alone:  # the quorum has no choice to make
         return False
-    single = len(state.gradients) == 1 < settings.workers
+    single = settings.needs_variance and len(state.gradients) == 1 < settings.workers
     return settings.gradient_statistics and (single or settings.statistics_every == 1)
 
 

@@ -156,6 +156,7 @@ class SyncTrainingSettings:
         evaluate_every: Interval between validations.
         gradient_statistics: Report gradient norms and the effective learning rate to the quorum.
         statistics_every: Steps between the costly statistics; see `are_statistics_due` and `is_rate_due`.
+        needs_variance: The quorum reads the gradients' variance, even after a step that counts only one.
         rough_norms: The norms of single gradients may be less precise, because they do not affect a step's size.
         seed_by_block: Seed each gradient's RNGs by its block of data instead of its work id.
         send_progress: Add the training's progress to steps, for hooks.
@@ -187,6 +188,7 @@ class SyncTrainingSettings:
     evaluate_every: Interval = field(default_factory=lambda: {"epochs": 1.0})
     gradient_statistics: bool = False
     statistics_every: int = 1
+    needs_variance: bool = True
     rough_norms: bool = False
     seed_by_block: bool = False
     send_progress: bool = False

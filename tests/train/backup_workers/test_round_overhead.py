@@ -178,3 +178,18 @@ def test_dynamic_waits_only_once_for_a_new_straggler(start_s: float, factor: flo
     rounds = play(make_spec(epochs=1.2), latency)[:-1]
     assert rounds[-1].opened_s > start_s + 15
     assert sum(closed.closed_s - closed.opened_s > 1.5 for closed in rounds) == 1
+
+
+@pytest.mark.parametrize(
+    ("quorum", "behavior", "compares"),
+    [("dynamic", 7, False), ("dynamic", 6, True), ({"dynamic": {"aim": "loss"}}, 7, True)],
+)
+def test_steps_with_one_gradient_are_compared_only_if_the_quorum_reads_the_variance(
+    quorum: Any, behavior: int, compares: bool
+) -> None:
+    spec = make_spec(epochs=3, workers=2, quorum=quorum).model_copy(update={"behavior": behavior})
+    run = simulate_run(spec, Latency(Constant(0.1), factors={1: 10.0}))
+    steps = [item.work.params for _, actions in run for item in actions.submit if item.work.kind == "aggregate"]
+    single = [step["keep_mean"] for step in steps if len(step["gradients"]) == 1]
+    assert len(single) > 0.8 * len(steps)
+    assert set(single) == {compares}
