@@ -158,7 +158,7 @@ def test_the_partition_and_rounds_are_written_as_tables_and_plots(tmp_path: Path
         shares = pa.ipc.open_file(file).read_all().to_pylist()
     for round_ in (1, 2, 3):
         assert sum(row["lambda"] for row in shares if row["round"] == round_) == pytest.approx(1)
-    assert {"server_beta", "server_tau", "coherence", "update_norm", "loss_sd", "proxy_loss_after"} <= rounds[0].keys()
+    assert {"gamma", "server_beta", "coherence", "update_norm", "loss_sd", "proxy_loss_after"} <= rounds[0].keys()
     assert dict(outcome.rows)["client updates"] == "30 in 3 rounds"
 
 

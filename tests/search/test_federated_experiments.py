@@ -254,7 +254,7 @@ def test_a_table_has_the_coefficients_of_each_learned_rule(run):
     assert len(learned) == 9
     for name in ("server_beta", "server_tau"):
         assert all(point[name] == rounds[point["round"] - 1][name] for point in learned)
-    assert all((point["gamma"] is None) == (point in learned) for point in points)
+    assert all((point["server_beta"] is not None) == (point in learned) for point in points)
 
 
 @pytest.mark.parametrize("rule", ["fedlaw", "learned_step"])

@@ -23,8 +23,9 @@ class LearnedStep(Rule, frozen=True):
 
     Exact: zero steps give FedAvg bit for bit, as does a proxy set that is too small or lacks a class.
     Metrics: lambda.CLIENT, server_beta, server_tau, server_lr, proxy_loss_before (FedAvg's) and proxy_loss_after (the
-        result's) on the second half, and these flags: fine_tuned (τ > 0), guarded (the result is FedAvg's) and, only
-        if set, proxy_too_small, proxy_not_finite and proxy_rebalanced.
+        result's) on the second half, and these flags: fine_tuned (τ > 0), guarded (the result is FedAvg's),
+        fedlaw_kept (it is not) and, only if set, proxy_too_small, proxy_not_finite and proxy_rebalanced. gamma is
+        always 1, and clamped 0.
     Cost: 2·steps + training_steps gradients of one batch, and a few vectors [P]. The clients' models are not copied.
     Source: λ is that of Li, Lin, Shang, Wu 2023, arXiv:2302.10911. We add β, τ and the penalties, and drop γ.
     """

@@ -73,11 +73,10 @@ def take_learned_step(rule: LearnedStep, cohort: Cohort, proxy: Proxy) -> Aggreg
         weights, scalars, after = fedavg, step.make_fedavg(), before
     momentum = {} if cohort.has_server_optimizer else {MOMENTUM: step.compute_momentum(scalars)}
     metrics = {
-        **_name_coefficients(step, scalars),
+        **_describe_step(step, scalars, is_kept=is_kept),
         "server_lr": lr,
         "proxy_loss_before": before,
         "proxy_loss_after": after,
-        "guarded": float(not is_kept),
         **({"proxy_rebalanced": 1.0} if proxy.changes_class_shares else {}),
     }
     return AggregationResult(weights, {**history.record_loss(after).to_tensors(), **momentum}, metrics)
@@ -86,7 +85,7 @@ def take_learned_step(rule: LearnedStep, cohort: Cohort, proxy: Proxy) -> Aggreg
 def _keep_fedavg(cohort: Cohort, fedavg: Tensors, **flags: float) -> AggregationResult:
     """Return FedAvg's model for a proxy set that cannot judge, and drop the state."""
     step = StepCombination(cohort)
-    return AggregationResult(fedavg, {}, {**_name_coefficients(step, step.make_fedavg()), "guarded": 1.0, **flags})
+    return AggregationResult(fedavg, {}, {**_describe_step(step, step.make_fedavg(), is_kept=False), **flags})
 
 
 def _learn(rule: LearnedStep, step: StepCombination, judge: RelativeLoss, samples: Proxy) -> Tensor:
@@ -120,8 +119,10 @@ def _train(rule: LearnedStep, start: Tensor, buffers: Tensors, samples: Proxy) -
     return (change if has_helped else None), fmean(rates)
 
 
-def _name_coefficients(step: StepCombination, scalars: Tensor) -> dict[str, float]:
+def _describe_step(step: StepCombination, scalars: Tensor, *, is_kept: bool) -> dict[str, float]:
+    """Return the coefficients and flags. They include those that programs read from the earlier default rule."""
     shares = zip(step.cohort.updates, step.compute_shares(scalars).tolist(), strict=True)
     beta, tau = scalars[-2:].tolist()
     named = {f"lambda.{update.client}": share for update, share in shares}
-    return {**named, "server_beta": beta, "server_tau": tau, "fine_tuned": float(tau > 0)}
+    flags = {"fine_tuned": float(tau > 0), "fedlaw_kept": float(is_kept), "guarded": float(not is_kept), "clamped": 0.0}
+    return {**named, "server_beta": beta, "server_tau": tau, "gamma": 1.0, **flags}

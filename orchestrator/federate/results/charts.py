@@ -8,7 +8,7 @@ from math import ceil, nan
 from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.engine.core.messages import Row
-from ripieno.orchestrator.federate.results.proxy_summary import BETA, COEFFICIENTS, KEPT, TAU
+from ripieno.orchestrator.federate.results.proxy_summary import BETA, COEFFICIENTS, KEPT, TAU, list_learned_coefficients
 from ripieno.orchestrator.runtime.result_files.chart_types import Chart, Heatmap, Series, build_band
 
 if TYPE_CHECKING:
@@ -65,10 +65,10 @@ def chart_clients(table: pa.Table) -> Iterator[Chart]:
         (BETA, *COEFFICIENTS[BETA], 0),
         (TAU, *COEFFICIENTS[TAU], 0),
     ):
-        if name in columns:
+        if name in columns and (name not in COEFFICIENTS or name in list_learned_coefficients(columns)):
             reference = Series([rounds[0], rounds[-1]], [neutral] * 2, color="gray", kind="dashed")
             yield Chart(title, caption, [reference, Series(rounds, columns[name])], "round", per_row=2)
-    if KEPT in columns:
+    if KEPT in columns and BETA not in columns:
         counts = [*accumulate(float(flag == 1) for flag in columns[KEPT])]
         title = f"FedLAW's weights were kept in {counts[-1]:,.0f} of {len(rounds):,} rounds"
         caption = "the count so far; the other rounds kept FedAvg's model, plain or fine-tuned"

@@ -35,6 +35,11 @@ PROBLEMS = {
 """Warnings, by the round metric that raises them."""
 
 
+def list_learned_coefficients(metrics: Collection[str]) -> list[str]:
+    """Return those of `COEFFICIENTS` that a rule with these metrics learns. A learned step has a constant γ."""
+    return [name for name in ((BETA, TAU) if BETA in metrics else (GAMMA,)) if name in metrics]
+
+
 def is_proxy_problem(metric: str) -> bool:
     return metric in PROBLEMS or metric.startswith(LACKS)
 
@@ -59,20 +64,19 @@ def summarize_proxy_use(rounds: Sequence[Mapping[str, float]]) -> Pairs:
     """Return summary rows from the metrics of all rounds: whose model the server kept, and the warnings."""
     rows = []
     counts = count_proxy_use(rounds)
-    if (kept := counts.get(KEPT_ROUNDS)) is not None:
+    if steps := [metrics for metrics in rounds if BETA in metrics]:
+        rows.append(("server step", _describe_learned_steps(steps)))
+    elif (kept := counts.get(KEPT_ROUNDS)) is not None:
         tuned = sum(bool(metrics.get(TRAINED)) and not metrics[KEPT] for metrics in rounds)
         others = f"a fine-tuned FedAvg in {tuned:,}, plain FedAvg in {len(rounds) - kept - tuned:,}"
         rows.append((KEPT_ROUNDS.replace("_", " "), f"{kept:,} of {len(rounds):,}; {others}"))
-    rows += _summarize_learned_steps([metrics for metrics in rounds if BETA in metrics])
     if TRAINED_ROUNDS in counts:
         rows.append(("server trained", f"on the proxy set in {counts[TRAINED_ROUNDS]:,} of {len(rounds):,} rounds"))
     names = dict.fromkeys(name for metrics in rounds for name in metrics if is_proxy_problem(name))
     return [*rows, *(("warning", text) for text in describe_proxy_problems(names))]
 
 
-def _summarize_learned_steps(rounds: Sequence[Mapping[str, float]]) -> Iterator[tuple[str, str]]:
-    if not rounds:
-        return
+def _describe_learned_steps(rounds: Sequence[Mapping[str, float]]) -> str:
     beta, tau = (fmean(metrics[name] for metrics in rounds) for name in (BETA, TAU))
     plain = f"plain FedAvg in {sum(metrics[GUARDED] for metrics in rounds):,.0f} of {len(rounds):,} rounds"
-    yield "server step", f"momentum β {beta:.2f} and own training τ {tau:.2f} on average; {plain}"
+    return f"momentum β {beta:.2f} and own training τ {tau:.2f} on average; {plain}"

@@ -11,7 +11,7 @@ from typing import Any
 import pyarrow as pa
 
 from ripieno.orchestrator.federate.results.charts import chart_client_weights
-from ripieno.orchestrator.federate.results.proxy_summary import COEFFICIENTS
+from ripieno.orchestrator.federate.results.proxy_summary import COEFFICIENTS, list_learned_coefficients
 from ripieno.orchestrator.federate.strategy.settings_and_metrics import LAMBDA
 from ripieno.orchestrator.runtime.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.runtime.result_files.chart_types import PALETTE, Chart, Series
@@ -50,10 +50,10 @@ def _list_points(trial: Trial) -> list[dict[str, Any]]:
 
 
 def _chart_row(label: str, trials: Sequence[Trial]) -> Iterator[Chart]:
-    for name, (title, caption) in COEFFICIENTS.items():
-        if name in trials[0].mixtures[0][1]:
-            lines = [_draw_line(trial, name, color) for trial, color in zip(trials, cycle(PALETTE))]
-            yield Chart(f"{label}: {title}", caption, lines, "round", title[-1], per_row=2)
+    for name in list_learned_coefficients(trials[0].mixtures[0][1]):
+        title, caption = COEFFICIENTS[name]
+        lines = [_draw_line(trial, name, color) for trial, color in zip(trials, cycle(PALETTE))]
+        yield Chart(f"{label}: {title}", caption, lines, "round", title[-1], per_row=2)
     for chart in chart_client_weights(pa.Table.from_pylist(_list_points(trials[0]))):
         yield replace(chart, title=f"{label}: {chart.title}, first seed")
 

@@ -104,6 +104,11 @@ NOT_PROMISED = (
         "No module named 'flwr'",
         "It needs Flower, which is installed apart from the other packages.",
     ),
+    Difference(
+        "test_own_client_training.py::",
+        "'learned_step' == 'fedlaw'",
+        "It reads the name of the default aggregation rule. `aggregation: fedlaw` keeps that rule.",
+    ),
 )
 """Tests that were extracted as public, but rely on internals, on wording, or on a feature's absence."""
 
