@@ -1,4 +1,4 @@
-# AutoHAS searches the architecture and the learning rate, then retrains its choice.
+# AutoHAS searches the architecture and the learning rate, then finishes the training of its choice.
 task: examples.parallel_runs.task:Signals
 
 search:

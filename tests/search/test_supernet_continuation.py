@@ -14,6 +14,7 @@ from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
 from ripieno.orchestrator.runs.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
+from ripieno.orchestrator.search.autohas.strategy import supernet_search
 from ripieno.orchestrator.search.verb_definition import SEARCH
 from ripieno.trainers import Context, Split, run_kind
 from ripieno.trainers.models.reserved_kwarg_names import COVERING
@@ -109,6 +110,7 @@ def test_one_schedule_spans_the_search_and_the_winners_training(length, workers,
 
 
 def test_a_large_budget_gives_the_winner_two_trainings_and_three_quarters_of_the_schedule(tmp_path, monkeypatch):
+    monkeypatch.setattr(supernet_search, "USEFUL_SEARCH_STEPS", 100)
     schedule = {"name": "CosineAnnealingLR", "T_max": "100%"}
     spec = make_spec(tmp_path, {"trainings": 5}, space=WIDTHS, epochs=0.4, learning_rate_schedule=schedule)
     shared, final = list_learning_rates(spec, monkeypatch)

@@ -63,6 +63,7 @@ TIMED_GRADIENTS = 20  # gradients whose mean time first converts GPU-seconds to 
 CORRECTIONS = 100  # of that conversion, per budget; each one makes the workers rebuild the learning rate schedule
 SEARCH_SHARE = 0.25  # of a budget with one finalist that continues the shared training
 MAX_FINAL_SHARE = 2.0  # that finalist's longest training, in ordinary ones; a longer one may overfit
+USEFUL_SEARCH_STEPS = 1000  # with fewer, a supernet has learned too little to rank architectures
 MIN_SEARCH_STEPS, FULL_SEARCH_BUDGET = 128, 10_000
 """Near a limit, a smaller budget gives the search a smaller share, down to this many steps. A short training suffers
 most from each step that goes to another architecture."""
@@ -107,6 +108,11 @@ class SupernetSettings:
     continues: bool = False
     near_limit: bool = False
 
+    @property
+    def may_be_brief(self) -> bool:
+        """True if the search starts at a sound configuration, so that it need not find one."""
+        return self.near_limit and not self.tuning
+
 
 class Plan(Struct):
     """The division of the budget, in gradients at the base batch size."""
@@ -140,9 +146,9 @@ def divide_budget(settings: SupernetSettings, total: float, limits: Sequence[flo
     search = budget - top * (runs // top) * total
     final_share = 1.0
     if settings.continues and limits and runs == 1:
-        least = _choose_search_share(settings, budget) * budget
-        if budget - total > least:  # so that a budget which suffices for retraining suffices here too
-            least = max(least, min(budget - total, _count_least_search(settings, scoring)))
+        least = max(
+            _choose_search_share(settings, budget) * budget, min(search, _count_least_search(settings, scoring))
+        )
         final_share = min(MAX_FINAL_SHARE, (budget - least) / total)
         search = budget - final_share * total
     updates, horizon = 0, settings.horizon
@@ -163,14 +169,15 @@ def divide_budget(settings: SupernetSettings, total: float, limits: Sequence[flo
 
 
 def _count_least_search(settings: SupernetSettings, scoring: float) -> float:
-    """Return a cost that is enough for a few updates of each policy."""
+    """Return the cost that the search gets before the winner trains for longer than usual."""
     tuning = settings.candidates * (settings.horizon + scoring) / TUNING_SHARE if settings.tuning else 0.0
-    return tuning + 4 * settings.candidates * (1 + scoring)
+    updates = tuning + 4 * settings.candidates * (1 + scoring)
+    return updates if settings.may_be_brief else max(updates, USEFUL_SEARCH_STEPS)
 
 
 def _choose_search_share(settings: SupernetSettings, budget: float) -> float:
-    """Return the least share of the budget for the search. Only one that starts at a sound model may be brief."""
-    if settings.tuning or not settings.near_limit:
+    """Return the least share of the budget for the search."""
+    if not settings.may_be_brief:
         return SEARCH_SHARE
     return min(SEARCH_SHARE, max(MIN_SEARCH_STEPS / budget, SEARCH_SHARE * budget / FULL_SEARCH_BUDGET))
 
