@@ -26,7 +26,7 @@ BENCHMARKS = {
     "gangs": "a two-process worker against torchrun and Ray Train; --part ddp, fsdp, deepspeed, quorums or memory",
     "regressions": "four programs under this code and under the previous release, in turn; --part NAME",
     "scalability": "cost per item of every loop whose size users control, at 100 to 10,000 items; --part NAME",
-    "search_quality": "architecture search at equal cost; --part 'equal time', continued, transformers or NAME",
+    "search_quality": "architecture search at equal cost; --part 'equal time', transformers, defaults or NAME",
     "search_reading": "time of `show` and `resume` for a killed search of 20,000 trials",
     "search_tables": "searchers on published training results, against Optuna and Syne Tune; --part METHOD or flight",
     "search_throughput": "trials/s, against Tune and Optuna; --part function, tune, tune_sizes, checkpoints or NAME",

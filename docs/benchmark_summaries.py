@@ -88,7 +88,7 @@ def _compare_autohas() -> list[str]:
         rows = _find_rows("search_quality_*", {"method": method})
         return _format_mean([accuracy for row in rows for accuracy in row["by seed"]])
 
-    text = "**AutoHAS**: accuracy of a ViT and a ResNet under a FLOPs limit, %"
+    text = "**AutoHAS** with `retrain`, in 2,400 steps: accuracy of a ViT and a ResNet under a FLOPs limit, %"
     baseline = f"{format_mean('uniformly scaled, trained twice as long')} with uniform scaling and no search"
     link = _format_link(text, "search", "autohas-on-transformers-models")
     return [link, format_mean("autohas, default settings"), baseline]

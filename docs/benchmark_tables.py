@@ -499,6 +499,13 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"Method": "method"}, pivot=("model", with_error("accuracy %", "±")),
         note="The first row is `--part defaults`. Each used one thread, beside other work.",
     ),
+    "search_equal_time": Table(
+        "search_quality --part 'equal time'", "search_quality_equal_time_*_2400 search_quality_equal_time_*_12000 "
+        "search_quality_equal_time_MiniLM_*",
+        {"Training": "training", "Method": "method", "Accuracy, %": with_error("accuracy %", "±"),
+         "Seeds": lambda row: str(len(row["by seed"])), "Steps": "steps", "% of the limit": "% of the limit"},
+        note="Each used one thread, beside other work.",
+    ),
     "search_macro": Table(
         "search_quality --part none --traces FOLDER", "search_quality_macro", {"Method": "method"}, having="table",
         pivot=(lambda row: f"{row['queries']} queries", lambda row: "{accuracy %:.2f}±{±:.2f}".format(**row)),

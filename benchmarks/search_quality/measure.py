@@ -1,7 +1,7 @@
 """Architecture search at equal cost, with real training: random search, two ASHAs, both AutoHAS variants and a control.
 
 Cost counts training steps and validation, in trainings. Each search's choice is trained from scratch with an unused
-seed and scored on test data. The parts `continued` and `equal time` instead score the model that AutoHAS delivers.
+seed and scored on test data. The part `equal time` instead scores the model that AutoHAS delivers.
 Random search draws its trials from one pool of fully trained configurations.
 Settings were chosen on seeds from 100 up. Finished searches are cached, so an interrupted call resumes.
 A call uses one core; run several parts at once to use more.
@@ -29,14 +29,11 @@ from benchmarks.search_quality.library_spaces import LIBRARY_PROBLEMS
 from benchmarks.search_quality.nas_bench_macro import QUERIES, search_randomly, search_with_policy
 from benchmarks.search_quality.search import (
     ASHAS,
-    CONTINUED,
     DEFAULTS,
     SHORT_RUNS,
     SUPERNET,
     Row,
     count_flops,
-    count_training_steps,
-    finish_search,
     search,
     train,
 )
@@ -97,9 +94,6 @@ def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Repor
         if part in f"{name} {problem}":
             report.settings = {**report.settings, LIBRARY: {"seeds": len(LIBRARY_SEEDS), "epochs": LIBRARY_EPOCHS}}
             _measure_library_model(problem, lengths, report)
-    for length, problem in () if quick or part not in "continued" else product(EPOCHS, PROBLEMS):
-        rows = [_run_job(Job(problem, length, CONTINUED, seed)) for seed in seeds[:3]]
-        report.rows.append(_summarize(f"{problem} {length}", CONTINUED, rows, ()))
     for name in () if quick else SETTINGS:
         if not part or (part.startswith(EQUAL_TIME) and f"{EQUAL_TIME}: {name}".startswith(part)):
             _measure_equal_time(name, report)
@@ -204,11 +198,8 @@ def _compute_job(job: Job) -> Row:
     problem = (PROBLEMS | LIBRARY_PROBLEMS)[job.problem]
     epochs = (EPOCHS | LIBRARY_EPOCHS)[job.length]
     started_s = time.process_time()
-    if job.method == CONTINUED:
-        found = finish_search(problem, epochs, {"trainings": job.trainings, "retrain": False}, job.seed)
-        return {**found, "cost": found["steps"] / count_training_steps(epochs)}
     if job.method == RANDOM:
-        found = {"config": read_space(problem.space)[0].sample(Random(job.seed))}
+        found: Row = {"config": read_space(problem.space)[0].sample(Random(job.seed))}
     elif job.method == BY_HAND:
         found = {"config": problem.by_hand, "cost": 1.0}
     else:

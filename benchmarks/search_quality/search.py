@@ -29,7 +29,6 @@ VALIDATION = SAMPLES[Split.VALIDATION] * FORWARD
 SHORT_RUN_STEPS, SHORT_RUN_SAMPLES, CANDIDATES = 20, 256, 4  # the defaults of AutoHAS with short runs
 SUPERNET, SHORT_RUNS, ASHAS = "autohas, supernet", "autohas, short runs", ("asha", "asha, tuned, with tpe")
 DEFAULTS = "autohas, default settings"
-CONTINUED = "autohas, supernet, continued"
 MIN_SHARE = 0.8  # of a limit on FLOPs, which the models of all other searches must use
 TUNED = {"first": 1 / 27, "eta": 3, "startup": 5, "validation_samples": 256}  # `first` is a share of one training
 
@@ -68,7 +67,7 @@ def search(problem: Problem, epochs: float, method: str, trainings: float, seed:
 
 
 def finish_search(
-    problem: Problem, epochs: float, options: Row, seed: int, tick: Callable[[bool], object] = bool, **keys: Any
+    problem: Problem, epochs: float, options: Row, seed: int, tick: Callable[[bool], None], **keys: Any
 ) -> Row:
     """Run AutoHAS to its end. Return its `config`, its model's `test` accuracy, and its `steps`.
 
