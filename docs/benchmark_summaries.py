@@ -78,9 +78,12 @@ def _compare_fedlaw() -> list[str]:
     def format_mean(rule: str) -> str:
         return _format_mean([row["accuracy %"] for row in _find_rows("fedlaw_*-*-*", {"rule": rule})])
 
-    text = "**A variant of FedLAW**, the default `fedlaw_checked`: accuracy in twelve federations, %"
-    baseline = f"{format_mean('fine_tuning')} with FedAvg, fine-tuned on the server's data"
-    return [_format_link(text, "aggregation", "accuracy-by-rule"), format_mean("fedlaw"), baseline]
+    text = (
+        "**FedLAW, extended** to the default `learned_step`: accuracy of an MLP in twelve Fashion-MNIST federations "
+        "with 200 samples on the server, %"
+    )
+    baseline = f"{format_mean('fine_tuning')} with FedAvg, fine-tuned on those samples; {format_mean('fedavg')} without"
+    return [_format_link(text, "aggregation", "accuracy-by-rule"), format_mean("learned_step"), baseline]
 
 
 def _compare_autohas() -> list[str]:

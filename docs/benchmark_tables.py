@@ -576,6 +576,12 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "merge_quality --part training", "merge_quality_training",
         {"Case": "case", "Method": "method", "Accuracy, %": with_range("accuracy %")},
     ),
+    "merge_trials": Table(
+        "merge_quality --part trials", "merge_quality_trials",
+        {"Method": "method", "Accuracy, %": "accuracy %",
+         "By seed": lambda row: ", ".join(f"{accuracy:.1f}" for accuracy in row["by seed"]),
+         "Models to serve": "forward passes"},
+    ),
     "merge_unrelated": Table(
         "merge_quality", "merge_quality", {"Method": "method"}, where=lambda row: "apart" in row["tasks"], pivot=MERGED,
     ),
