@@ -63,7 +63,7 @@ def take_learned_step(rule: LearnedStep, cohort: Cohort, proxy: Proxy) -> Aggreg
         step = replace(step, training=change)
         scalars = _learn(rule, step, judge, judging)
 
-    weights = {PARAMETERS: step.combine(scalars), **buffers}
+    weights: Tensors = {PARAMETERS: step.combine(scalars), **buffers}
     after = judging.compute_loss(weights)
     price = step.compute_penalty(scalars) - step.compute_penalty(step.make_fedavg())
     is_kept = judge.compute_gain(before, after) > price

@@ -102,7 +102,7 @@ def find_existing_run(spec: Spec, name: str, open_keys: Iterable[str] = ()) -> P
     except BadInput:  # the runs that it started from may be on another machine, but it keeps copies of its inputs
         has_inputs = False
     has_inputs = has_inputs and not _took_trials_so_far(stored, spec, requested)
-    found = diff_json(*(_dump_for_comparison(item, stored.behavior) for item in (stored, requested)))
+    found = diff_json(_dump_for_comparison(stored, stored.behavior), _dump_for_comparison(requested, stored.behavior))
     keys = tuple(
         difference.name
         for difference in found
@@ -139,7 +139,8 @@ def _dump_for_comparison(spec: Spec, behavior: int) -> dict[str, Any]:
     del data["schedule"]["after"]  # a controller adds the runs whose models the spec names
     if data["flower"]:  # these follow from the machine and from `resources`
         del data["flower"]["workers"], data["flower"]["server_on_worker"]
-    for stage, federate in zip((data, *data["then"]), (item.federate for item in (spec, *spec.then)), strict=True):
+    federations = [spec.federate, *(stage.federate for stage in spec.then)]
+    for stage, federate in zip((data, *data["then"]), federations, strict=True):
         is_open = federate is not None and "aggregation" not in federate.model_fields_set
         if is_open and not behaviors.learns_server_step_by_default(behavior):
             stage["federate"]["aggregation"] = EARLIER_AGGREGATION
