@@ -13,6 +13,9 @@ ACCUMULATED = "DDP, 4 batches of 4"
 ONE_BATCH = "DDP, one batch of 16"
 SHARDED = "FSDP2, 8 batches of 2"
 SLOW_RANK = "DDP, 4 batches of 4, one slow rank"
+ONE_SLOW_RANK = "one slow rank"
+CHANGING_RANK = ("changes every 2 s", "changes every 4 s", "changes every 30 s")
+FULL_TASK = "Task, `quorum: full`"
 LONG_TRAININGS = ("Fashion-MNIST long", "MNIST-1D long")
 LARGE_CHECKPOINTS = {"checkpoint, MB": 200}
 EMPTY_TRIALS = {"trial, s": 0, "trials": 1000}
@@ -42,6 +45,11 @@ EXTRA_WORK = (  # one more pass over float32 parameters would add 4 bytes
 def divide(column: str, key: str, ours: str, theirs: str, where: Mapping[str, object] | None = None) -> Figure:
     """Return a column of the rows whose `key` is `ours`, over that of the rows where it is `theirs`."""
     return select(column, where, **{key: ours}) / select(column, where, **{key: theirs})
+
+
+def divide_speed(ours: str, theirs: str, setting: str | tuple[str, ...]) -> Figure:
+    """Return one system's tokens/s over another's, on crowded cores."""
+    return divide("tokens/s", "system", ours, theirs, {"setting": setting})
 
 
 def subtract(column: str, key: str, ours: str, theirs: str, where: Mapping[str, object] | None = None) -> Figure:
@@ -77,8 +85,14 @@ CLAIMS = (
           select("balanced, of the limit", ONE_SLOW) / EQUAL_RANKS, "≥", 0.9,
           ("without `balance`", select("unbalanced, of the limit", ONE_SLOW) / EQUAL_RANKS)),
     Check("stragglers", "The default quorum with a rank that gets a quarter of its core: tokens/s over DDP's",
-          divide("tokens/s", "system", "Task", "DDP"), "≥", 1.3,
-          ("`quorum: full`", divide("tokens/s", "system", "Task, `quorum: full`", "DDP"))),
+          divide_speed("Task", "DDP", ONE_SLOW_RANK), "≥", 1.3,
+          ("`quorum: full`", divide_speed(FULL_TASK, "DDP", ONE_SLOW_RANK))),
+    Check("stragglers", "The same if the slow rank changes every 2, 4 or 30 s",
+          divide_speed("Task", "DDP", CHANGING_RANK), "≥", 1.3,
+          ("`quorum: full`", divide_speed(FULL_TASK, "DDP", CHANGING_RANK))),
+    Check("stragglers", "`train.balance` with a rank that gets a quarter of its core: tokens/s over DDP's without it",
+          divide_speed("Task, `balance`", "DDP without the slow rank", ONE_SLOW_RANK), "≥", 1.1,
+          ("without `balance`", divide_speed("Task", "DDP without the slow rank", ONE_SLOW_RANK))),
     Check("backup_workers", "`dynamic` with `aim: loss`: time to a loss over that of one fixed backup worker",
           select("dynamic, s") / select("k=3, s"), "≤", 1.2,
           ("`quorum: full`", select("full, s") / select("k=3, s"))),
@@ -143,6 +157,11 @@ GOALS = (
           select("more memory / state"), "≤", 1),
     Check("goodput", "A script's audits: share of the time, %", select("auditing, %"), "≤", 1),
     Check("goodput", "A script's audit with 10 GB of data in memory: seconds", select("an audit, s"), "≤", 2),
+    Check("stragglers", "The default quorum if the slow rank changes: tokens/s over the best fixed k's",
+          divide_speed("Task", "Task, k = 1", CHANGING_RANK), "≥", 0.95),
+    Check("stragglers", "The same over DDP's", divide_speed("Task", "DDP", CHANGING_RANK), "≥", 1.6),
+    Check("stragglers", "The default quorum with equal ranks: tokens/s over `full`'s",
+          divide_speed("Task", FULL_TASK, "equal ranks"), "≥", 0.97),
     Check("stragglers", "`rebatch`, DDP with accumulation: tokens/s over `batch_rebalance`'s",
           select("over batch_rebalance", script="rebatch", setting=ACCUMULATED), "≥", 0.97),
     Check("stragglers", "`rebatch` with a slow rank: tokens/s over the plain script's",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from functools import partial
 from statistics import fmean
 from typing import NamedTuple
 
@@ -55,7 +56,7 @@ HEADLINES = (
 
 def list_headlines() -> list[list[str]]:
     lines = [["Benchmark", "Ripieno", "Baseline"]]
-    lines += [_compare_backup_workers(), _compare_fedlaw(), _compare_autohas(), _compare_merging()]
+    lines += [*_compare_backup_workers(), _compare_fedlaw(), _compare_autohas(), _compare_merging()]
     for headline in HEADLINES:
         key, own, baseline = headline.systems
         own_fields = {**headline.fields, key: own, **(headline.own_fields or {})}
@@ -65,13 +66,27 @@ def list_headlines() -> list[list[str]]:
     return lines
 
 
-def _compare_backup_workers() -> list[str]:
-    def format_range(system: str) -> str:
-        return _format_range("stragglers_backup", "tokens/s", {"system": system})
+def _compare_backup_workers() -> list[list[str]]:
+    def format_range(setting: str, system: str) -> str:
+        return _format_range("stragglers_backup", "tokens/s", {"setting": setting, "system": system})
 
-    text = "**Dynamic backup workers**: tokens/s if one of two ranks gets a quarter of its core"
-    baselines = f"{format_range('DDP without the slow rank')} with DDP without that rank; {format_range('DDP')} with it"
-    return [_format_link(text, "backup-workers", "a-slow-rank-on-real-compute"), format_range("Task"), baselines]
+    def link(text: str) -> str:
+        return _format_link(text, "backup-workers", "a-slow-rank-on-real-compute")
+
+    moving = partial(format_range, "changes every 4 s")
+    fixed = partial(format_range, "one slow rank")
+    return [
+        [
+            link("**Dynamic backup workers**: tokens/s if two ranks take turns of 4 s at a quarter of their speed"),
+            moving("Task"),
+            f"{moving('DDP')} with DDP; {moving('Task, k = 1')} with the best fixed k",
+        ],
+        [
+            link("The same with `balance`, if the slow rank is always the same"),
+            fixed("Task, `balance`"),
+            f"{fixed('DDP without the slow rank')} with DDP without that rank; {fixed('DDP')} with it",
+        ],
+    ]
 
 
 def _compare_fedlaw() -> list[str]:

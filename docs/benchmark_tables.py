@@ -658,7 +658,8 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "stragglers_compute": Table("stragglers --part compute --traces FOLDER", "stragglers_compute", COMPUTE_COLUMNS),
     "stragglers_backup": Table(
         "stragglers --part backup", "stragglers_backup",
-        {"System": "system", "Tokens/s": with_range("tokens/s"), "Gradients per step": "gradients per step"},
+        {"Slow rank": "setting", "System": "system", "Tokens/s": with_range("tokens/s"),
+         "Gradients per step": "gradients per step"},
     ),
     "stragglers_trl": Table("stragglers --part trl", "stragglers_trl", COMPUTE_COLUMNS),
     "stragglers_planning": Table(
