@@ -53,6 +53,7 @@ class ModelInterface(msgspec.Struct, frozen=True, omit_defaults=True):
         generation: The arguments of `generate`.
         prepared_by: The task's method that prepares inputs in a way that this record does not hold.
         unverified: `Task.data` may have prepared the inputs; the files that it read are unknown.
+        outputs: What the model returns, if the task has its own loss or states it; see `find_output_kind`.
     """
 
     task: str = ""
@@ -71,6 +72,7 @@ class ModelInterface(msgspec.Struct, frozen=True, omit_defaults=True):
     generation: dict[str, Any] = {}
     prepared_by: str = ""
     unverified: bool = False
+    outputs: str = ""
 
     def to_json(self) -> str:
         """Return JSON, or "" if nothing is known. Unlike msgspec's, Python's encoder keeps infinite constants."""

@@ -24,6 +24,10 @@ MAX_ANSWER_TOKENS = 30  # as in transformers' question-answering pipeline
 
 ENSEMBLE_FILE, MEMBER_FOLDER = "ensemble.json", "member-{}"
 MULTI_LABEL = "multi_label_classification"
+LOGITS, LOG_PROBABILITIES, PROBABILITIES = "logits", "log_probabilities", "probabilities"
+INDEPENDENT_LOGITS, VALUES, UNKNOWN_OUTPUTS = "independent_logits", "values", "unknown"
+"""What a model returns; see `Task.output_kind`."""
+
 MIN_PROBABILITY = 1e-12
 """Lower bound on probabilities before taking logarithms, so that one zero cannot dominate the loss."""
 
@@ -377,11 +381,34 @@ def combine_outputs(parts: Sequence[Tensor], weights: Tensor, *, is_regression: 
     return total.reshape(shape) if is_regression else total.log_softmax(dim=1)
 
 
+def combine_scores(parts: Sequence[Tensor], weights: Tensor, kind: str) -> Tensor:
+    """Like `combine_outputs` for members that return this kind. The result is of that kind too."""
+    if kind == INDEPENDENT_LOGITS:
+        return combine_outputs([part.sigmoid() for part in parts], weights, is_regression=True).float().logit(1e-7)
+    if kind == PROBABILITIES and weights.dim() == 2:
+        logs = [part.clamp_min(MIN_PROBABILITY).log() for part in parts]
+        return combine_outputs(logs, weights, is_regression=False).exp()
+    return combine_outputs(parts, weights, is_regression=kind in (VALUES, PROBABILITIES))
+
+
+def compute_probabilities(scores: Tensor, kind: str) -> Tensor:
+    """Return the probabilities for a classifier's outputs [B, classes] of this kind. The default is logits."""
+    if kind == INDEPENDENT_LOGITS:
+        return scores.sigmoid()
+    return scores if kind == PROBABILITIES else scores.softmax(1)
+
+
+def choose_classes(probabilities: Tensor, names: Sequence[Any]) -> list[Any]:
+    """Return each row's most probable class, or None if the row has NaN."""
+    pairs = zip(probabilities.argmax(1).tolist(), probabilities.isnan().any(1).tolist(), strict=True)
+    return [None if is_broken else names[index] for index, is_broken in pairs]
+
+
 def combine_logits(parts: Sequence[Tensor], weights: Tensor, config: Any) -> Tensor:
     """Return the logits of an ensemble of transformers classifiers with this configuration."""
     parts = [part.to(weights.dtype) for part in parts]
     if config.problem_type == MULTI_LABEL:
-        return combine_outputs([part.sigmoid() for part in parts], weights, is_regression=True).float().logit(1e-7)
+        return combine_scores(parts, weights, INDEPENDENT_LOGITS)
     return combine_outputs(parts, weights, is_regression=config.problem_type == "regression" or config.num_labels == 1)
 
 
@@ -627,7 +654,11 @@ class Predictor:
         if problem == MULTI_LABEL:
             chosen = [[names[index] for index in row.nonzero()[:, 0].tolist()] for row in outputs > 0]
             return frame({"prediction": chosen, "probabilities": outputs.float().sigmoid().tolist()})
-        scores, best = outputs.float().softmax(1), [names[index] for index in outputs.argmax(1).tolist()]
+        kind = self.interface.get("outputs", LOGITS)
+        if kind in (VALUES, UNKNOWN_OUTPUTS):
+            return frame({"prediction": choose_classes(outputs, names), "outputs": outputs.tolist()})
+        scores = compute_probabilities(outputs.float(), kind)
+        best = choose_classes(outputs.float().masked_fill(scores.isnan(), torch.nan), names)
         return frame({"prediction": best, "confidence": scores.amax(1).tolist(), "probabilities": scores.tolist()})
 
 

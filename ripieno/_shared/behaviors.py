@@ -349,6 +349,11 @@ confirms_objectives = _since(6)
 allows_rough_mean_norm = _since(6)
 """The aggregator's norm of the mean gradient may be less precise too, where it does not affect a step's size."""
 
+# -- Version 7: all verbs ----------------------------------------------------------------------------------------------
+
+compares_classes_of_splits = _since(7)
+"""Loading a split fails if its class names contradict those of another split, or those of its own parts."""
+
 # -- Version 7: train --------------------------------------------------------------------------------------------------
 
 follows_moving_stragglers = _since(7)
@@ -383,3 +388,6 @@ reuses_built_subnets = _since(7)
 """A worker keeps the modules of a supernet's recent architectures, instead of calling `Task.model` for each step."""
 
 # -- Version 7: merge --------------------------------------------------------------------------------------------------
+
+decides_output_kind = _since(7)
+"""`predict`, ensembles and a model's description find out what the model returns, instead of assuming logits."""

@@ -17,12 +17,14 @@ from ripieno.trainers.models.activation_checkpointing import enable_checkpointin
 from ripieno.trainers.models.reserved_kwarg_names import (
     COVERING,
     FROZEN,
+    KIND,
     MEMBERS,
     OUTPUTS,
     VALUES,
     strip_freeze_patterns,
 )
 from ripieno.trainers.models.supernet_module import Supernet
+from ripieno.trainers.tasks.output_kinds import OUTPUT_KINDS
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.weights.quantized_parameters import prepare_quantized
 
@@ -46,12 +48,13 @@ def build_model(task: Task, arguments: Mapping[str, Any]) -> nn.Module:
     if MEMBERS in arguments:
         members = [build_model(task, member) for member in arguments[MEMBERS]]
         _require_same_classes(members)
-        is_regression = bool(arguments.get(VALUES))
+        kind = OUTPUT_KINDS[int(arguments[KIND])] if KIND in arguments else ""
+        options: dict[str, Any] = {"is_regression": bool(arguments.get(VALUES)), "kind": kind}
         if OUTPUTS in arguments:
             if task.quantiles:
                 return Quantiles(members, task.quantiles)
-            return Stacked(members, arguments[OUTPUTS], is_regression=is_regression)
-        return Ensemble(members, is_regression=is_regression)
+            return Stacked(members, arguments[OUTPUTS], **options)
+        return Ensemble(members, **options)
     model = task.model(**strip_freeze_patterns(arguments))
     for pattern in arguments.get(FROZEN, ()):
         _freeze(model, pattern)

@@ -11,6 +11,9 @@ MEMBERS = "ensemble.members"
 VALUES = "ensemble.values"
 """Set to 1 if the ensemble's members are regression models."""
 
+KIND = "ensemble.kind"
+"""The position in `OUTPUT_KINDS` of what the members return, if those are probabilities or independent logits."""
+
 OUTPUTS = "ensemble.outputs"
 """Number of outputs, if the ensemble has separate member weights for each output."""
 

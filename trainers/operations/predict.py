@@ -7,14 +7,25 @@ from typing import Any
 
 import msgspec
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.nn.functional import one_hot
 
 from ripieno._shared import behaviors
 from ripieno.trainers.errors import PredictionsInvalid
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.operation_interface import Json, Outputs
+from ripieno.trainers.standalone_predictor import (
+    INDEPENDENT_LOGITS,
+    LOGITS,
+    PROBABILITIES,
+    UNKNOWN_OUTPUTS,
+    VALUES,
+    compute_probabilities,
+)
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.model_outputs import get_logits
+from ripieno.trainers.tasks.output_kinds import OUTPUT_KINDS, find_output_kind
+from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
 
@@ -33,7 +44,8 @@ def predict(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     """Output the "predictions" of the input "weights".
 
     For classification these are "probabilities" [count, classes] and int64 "targets" [count]. For regression they are
-    "values" and "targets", both [count, n].
+    "values" and "targets", both [count, n]. Independent logits become "values" by a sigmoid, and soft targets are
+    [count, classes]. "kind" is the position in `OUTPUT_KINDS` of a kind that the targets do not imply.
 
     Raises:
         PredictionsInvalid: The batches or the outputs fit neither case.
@@ -74,17 +86,42 @@ def compute_predictions(
                 outputs = get_logits(outputs)
             if not isinstance(outputs, Tensor):
                 raise PredictionsInvalid(f"the model returns {type(outputs).__name__} instead of a tensor")
-            if targets.is_floating_point():
-                outputs, targets = (values.reshape(len(targets), -1) for values in (outputs, targets))
-            elif outputs.dim() != 2 or len(outputs) != len(targets):
-                raise PredictionsInvalid(
-                    f"the model's outputs have shape {list(outputs.shape)}, not [batch, classes]"
-                    "; return one row of class scores per sample"
-                )
-            predicted.append((outputs if targets.is_floating_point() else outputs.softmax(dim=1)).cpu())
+            kind = "" if classes else _require_known_kind(context.task, model.module, batch, outputs)
+            kind = kind or (VALUES if targets.is_floating_point() else LOGITS)
+            outputs, targets = _convert_outputs(outputs, targets, kind)
+            predicted.append(outputs.cpu())
             labels.append(targets.cpu())
-    kind = "values" if labels[0].is_floating_point() else "probabilities"
-    return {kind: torch.cat(predicted), "targets": torch.cat(labels)}
+    are_values = kind in (VALUES, INDEPENDENT_LOGITS)
+    found = {"values" if are_values else "probabilities": torch.cat(predicted), "targets": torch.cat(labels)}
+    if kind in (PROBABILITIES, INDEPENDENT_LOGITS):
+        found["kind"] = torch.tensor([OUTPUT_KINDS.index(kind)])
+    return found
+
+
+def _require_known_kind(task: Task, module: nn.Module, batch: Any, outputs: Tensor) -> str:
+    kind = find_output_kind(task, module, batch, outputs)
+    if kind == UNKNOWN_OUTPUTS:
+        name = type(task).__name__
+        raise PredictionsInvalid(
+            f"{name}.loss does not show what the model returns, so its outputs cannot be combined. Set "
+            f"{name}.output_kind to one of {', '.join(OUTPUT_KINDS)}"
+        )
+    return kind
+
+
+def _convert_outputs(outputs: Tensor, targets: Tensor, kind: str) -> tuple[Tensor, Tensor]:
+    """Return a batch's probabilities or values, and its targets in a form that they can be compared with."""
+    if kind not in (VALUES, INDEPENDENT_LOGITS):
+        if outputs.dim() != 2 or len(outputs) != len(targets):
+            raise PredictionsInvalid(
+                f"the model's outputs have shape {list(outputs.shape)}, not [batch, classes]"
+                "; return one row of class scores per sample"
+            )
+        return compute_probabilities(outputs, kind), targets
+    outputs = outputs.reshape(len(targets), -1)
+    if not targets.is_floating_point():
+        targets = (targets if outputs.shape[1] == 1 else one_hot(targets, outputs.shape[1])).to(outputs.dtype)
+    return outputs.sigmoid() if kind == INDEPENDENT_LOGITS else outputs, targets.reshape(len(targets), -1)
 
 
 def _validate_targets(targets: Any, task: str) -> Tensor:

@@ -11,6 +11,16 @@ from torch import Tensor
 from torch.utils.data import Subset
 
 from ripieno.trainers.errors import MetricsInvalid
+from ripieno.trainers.standalone_predictor import (
+    INDEPENDENT_LOGITS,
+    LOG_PROBABILITIES,
+    LOGITS,
+    PROBABILITIES,
+    UNKNOWN_OUTPUTS,
+    VALUES,
+    choose_classes,
+    compute_probabilities,
+)
 from ripieno.trainers.tasks.metrics import INTEGER_DTYPES
 from ripieno.trainers.tasks.model_outputs import get_logits
 
@@ -23,12 +33,14 @@ class Targets(NamedTuple):
         placeholder: The value that stands in for every target, if the dataset has no labels.
         outputs: The class names of the model's outputs, if its description has them.
         from_files: The samples come from `predict.files`.
+        kind: What the model returns; see `find_output_kind`.
     """
 
     classes: Sequence[Any] = ()
     placeholder: Tensor | None = None
     outputs: Sequence[Any] = ()
     from_files: bool = False
+    kind: str = ""
 
     @classmethod
     def from_dataset(cls, dataset: object) -> Targets:
@@ -76,13 +88,18 @@ def make_default_columns(outputs: Any, targets: Any, known: Targets, *, classifi
         classifies = example.dtype in INTEGER_DTYPES and example.dim() == 1
     if classifies and outputs.dim() == 2 and outputs.shape[1] > 1:
         if len(known.outputs) != outputs.shape[1] or [*map(str, known.outputs)] == [*map(str, known.classes)]:
-            return make_class_columns(outputs, targets, known.classes)
+            return make_class_columns(outputs, targets, known.classes, known.kind)
         if targets is not None and known.classes:
             ids = {str(name): index for index, name in enumerate(known.outputs)}
             renumbered = {index: ids.get(str(name), -1) for index, name in enumerate(known.classes)}
             targets = torch.tensor([renumbered.get(index, -1) for index in targets.tolist()])
-        return make_class_columns(outputs, targets, known.outputs)
-    return make_value_columns(outputs, targets)
+        return make_class_columns(outputs, targets, known.outputs, known.kind)
+    columns = make_value_columns(outputs, targets)
+    has_classes = known.kind in (LOGITS, LOG_PROBABILITIES, PROBABILITIES) and outputs.dim() == 2
+    if known.kind == INDEPENDENT_LOGITS or (has_classes and outputs.shape[1] > 1):
+        probabilities = compute_probabilities(outputs.float(), known.kind)
+        columns["probabilities"] = make_value_columns(probabilities, None)["prediction"]
+    return columns
 
 
 def make_columns_with_logits(outputs: Any, targets: Any, known: Targets, *, classifies: bool) -> dict[str, Any]:
@@ -105,23 +122,29 @@ def make_value_columns(outputs: Tensor, targets: Tensor | None) -> dict[str, Any
     return {name: t[:, 0] if t.shape[1:] == (1,) else t for name, t in columns.items() if t is not None}
 
 
-def make_class_columns(logits: Tensor, targets: Tensor | None, classes: Sequence[Any]) -> dict[str, Any]:
-    """Return `prediction`, `confidence` and `probabilities` for logits [B, classes], plus `target` and `loss`.
+def make_class_columns(
+    scores: Tensor, targets: Tensor | None, classes: Sequence[Any], kind: str = LOGITS
+) -> dict[str, Any]:
+    """Return `prediction`, `confidence` and `probabilities` for scores [B, classes], plus `target` and `loss`.
 
-    A target that is no class index, such as -1 or -100, gives nulls.
+    Scores that give no probabilities are returned as `outputs`, with only `prediction` and `target`. A row with NaN
+    gets no class. A target that is no class index, such as -1 or -100, gives nulls.
     """
-    logits = logits.cpu().to(torch.promote_types(logits.dtype, torch.float32))
-    names = classes if len(classes) == logits.shape[1] else range(logits.shape[1])
-    probabilities = logits.softmax(1)
+    scores = scores.cpu().to(torch.promote_types(scores.dtype, torch.float32))
+    names = classes if len(classes) == scores.shape[1] else range(scores.shape[1])
+    indices = [] if targets is None else [index if 0 <= index < len(names) else None for index in targets.tolist()]
+    labels = {} if targets is None else {"target": [None if index is None else names[index] for index in indices]}
+    if kind in (VALUES, UNKNOWN_OUTPUTS):
+        return {"prediction": choose_classes(scores, names), "outputs": scores, **labels}
+    probabilities = compute_probabilities(scores, kind)
     columns: dict[str, Any] = {
-        "prediction": [names[index] for index in logits.argmax(1).tolist()],
+        "prediction": choose_classes(scores.masked_fill(probabilities.isnan(), torch.nan), names),
         "confidence": probabilities.amax(1),
         "probabilities": probabilities,
+        **labels,
     }
-    if targets is None:
-        return columns
-    indices = [index if 0 <= index < len(names) else None for index in targets.tolist()]
-    losses = logits.log_softmax(1).gather(1, torch.tensor([[index or 0] for index in indices]))[:, 0].neg().tolist()
-    columns["target"] = [None if index is None else names[index] for index in indices]
-    columns["loss"] = [None if index is None else loss for index, loss in zip(indices, losses, strict=True)]
+    if targets is not None:
+        logs = probabilities.log() if kind in (PROBABILITIES, INDEPENDENT_LOGITS) else scores.log_softmax(1)
+        losses = logs.gather(1, torch.tensor([[index or 0] for index in indices]))[:, 0].neg().tolist()
+        columns["loss"] = [None if index is None else loss for index, loss in zip(indices, losses, strict=True)]
     return columns

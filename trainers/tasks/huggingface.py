@@ -19,7 +19,7 @@ from ripieno._shared import behaviors
 from ripieno.trainers.errors import PredictionsInvalid
 from ripieno.trainers.model_interface import ModelInterface, find_order, list_label_names
 from ripieno.trainers.rng_seeding import seed_shared_rngs
-from ripieno.trainers.standalone_predictor import MULTI_LABEL, load_processor
+from ripieno.trainers.standalone_predictor import INDEPENDENT_LOGITS, LOGITS, MULTI_LABEL, VALUES, load_processor
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.example_model_inputs import record_call
 from ripieno.trainers.tasks.huggingface_interface import restore_preprocessing
@@ -414,6 +414,15 @@ class HuggingFaceTask(Task):
     @property
     def _has_custom_loss(self) -> bool:
         return self._overrides("loss")
+
+    def _imply_output_kind(self, model: nn.Module) -> str:
+        config = next((module.config for module in model.modules() if hasattr(module, "config")), None)
+        problem = getattr(config, "problem_type", None)
+        if problem == MULTI_LABEL:
+            return INDEPENDENT_LOGITS
+        if problem == "regression" or getattr(config, "num_labels", 0) == 1:
+            return "" if self._has_custom_loss else VALUES
+        return "" if self._has_custom_loss else LOGITS
 
     @property
     def _aligns_classes(self) -> bool:

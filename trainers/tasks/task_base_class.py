@@ -16,6 +16,7 @@ from torch.utils.data import Dataset, default_collate
 from ripieno._shared import behaviors
 from ripieno.trainers.model_execution_options import ComputeOptions
 from ripieno.trainers.model_interface import ModelInterface
+from ripieno.trainers.standalone_predictor import LOGITS, VALUES
 from ripieno.trainers.tasks.after_step_context import HOOK_ARGUMENTS, Step
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.default_prediction_columns import Targets, make_columns_with_logits, make_default_columns
@@ -32,6 +33,7 @@ from ripieno.trainers.tasks.metrics import (
     make_mean,
 )
 from ripieno.trainers.tasks.model_outputs import get_class_scores
+from ripieno.trainers.tasks.output_kinds import find_output_kind
 
 if TYPE_CHECKING:
     from ripieno.trainers.tasks.previous_stage_outputs import Previous
@@ -64,6 +66,10 @@ class Task(ABC):
 
     quantiles: Sequence[float] = ()
     """Increasing levels in (0, 1) for quantile regression. The model's outputs are then [B, levels]."""
+
+    output_kind: str | None = None
+    """What the model returns, for `predict`, serving, ensembles and distillation: "logits", "log_probabilities",
+    "probabilities", "independent_logits" or "values". By default it is found out from `loss`."""
 
     previous: Previous | None = None
     """The model and table of the previous stage, if the spec's `previous` provides them. Not for use in `model`."""
@@ -311,7 +317,8 @@ class Task(ABC):
         classifies = type(self).loss is Task.loss and not self.quantiles
         with_logits = behaviors.adds_class_columns_for_logits(self._compute.behavior)
         make_columns = make_columns_with_logits if with_logits else make_default_columns
-        return make_columns(outputs, targets, self._predicted_targets or Targets(), classifies=classifies)
+        known = (self._predicted_targets or Targets())._replace(kind=find_output_kind(self, model, batch, outputs))
+        return make_columns(outputs, targets, known, classifies=classifies)
 
     def load_files(self, files: Sequence[Path]) -> Dataset[Any] | None:
         """Load new files for the verb `predict`.
@@ -379,6 +386,12 @@ class Task(ABC):
     @property
     def _has_custom_collate(self) -> bool:
         return type(self).collate is not Task.collate
+
+    def _imply_output_kind(self, model: nn.Module) -> str:
+        """Return what the model returns, if that follows from a loss of Ripieno or of a library; else ""."""
+        if self.quantiles:
+            return VALUES
+        return "" if self._has_custom_loss else LOGITS
 
     def _expose_calls(self, model: nn.Module) -> nn.Module:
         """Return a module for `loss` and `metrics` whose hooks see all their calls of the model."""

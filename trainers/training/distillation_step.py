@@ -8,6 +8,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from ripieno.trainers.mixed_precision import autocast
+from ripieno.trainers.standalone_predictor import INDEPENDENT_LOGITS, MIN_PROBABILITY, PROBABILITIES
 from ripieno.trainers.tasks.losses import start_loss
 from ripieno.trainers.tasks.metrics import count_cross_entropy_targets
 from ripieno.trainers.tasks.model_outputs import get_logits
@@ -22,16 +23,24 @@ class Teacher:
     Attributes:
         predictions: Class probabilities [N, classes], or values [N, outputs].
         share: The weight of the teacher's term. The labels' term has the rest.
+        kind: "probabilities" or "independent_logits" if the student returns those; see `find_output_kind`.
     """
 
     predictions: Tensor
     is_regression: bool
     share: float
     temperature: float
+    kind: str = ""
 
     def compute_loss(self, outputs: Tensor, indices: Tensor) -> Tensor:
         """Return the mean squared error, or T² times the KL divergence at temperature T (Hinton et al. 2015)."""
         targets = self.predictions[indices].to(outputs.device)
+        if self.kind == INDEPENDENT_LOGITS:
+            softened = (targets.logit(1e-7) / self.temperature).sigmoid()
+            logits = outputs.reshape(targets.shape) / self.temperature
+            return self.temperature**2 * nn.functional.binary_cross_entropy_with_logits(logits, softened)
+        if self.kind == PROBABILITIES:
+            outputs = outputs.clamp_min(MIN_PROBABILITY).log()
         if self.is_regression:
             return nn.functional.mse_loss(outputs.reshape(targets.shape), targets)
         softened = (targets.log() / self.temperature).softmax(dim=1)

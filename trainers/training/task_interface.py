@@ -21,8 +21,12 @@ from ripieno.trainers.tasks.example_model_inputs import passes_inputs_unchanged
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.tasks.huggingface_interface import describe_rows
 from ripieno.trainers.tasks.model_outputs import get_config
+from ripieno.trainers.tasks.output_kinds import find_output_kind
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.model_description import ModelDescription
+
+MAX_PROBED_PARAMETERS = 5_000_000
+PROBED_SAMPLES = 8
 
 
 def describe_task(context: Context, module: nn.Module | None) -> ModelDescription:
@@ -31,7 +35,32 @@ def describe_task(context: Context, module: nn.Module | None) -> ModelDescriptio
     labels = task.label_config if isinstance(task, HuggingFaceTask) else None
     if not behaviors.records_model_interface(task._compute.behavior) or task._compute.predicts:
         return ModelDescription(labels=labels, interface=task._trained)
-    return ModelDescription(labels=labels, interface=describe_interface(context, module))
+    interface = describe_interface(context, module)
+    if module is not None and (kind := _describe_outputs(context, module)):
+        interface = replace(interface, task=type(task).__name__, outputs=kind)
+    return ModelDescription(labels=labels, interface=interface)
+
+
+def _describe_outputs(context: Context, module: nn.Module) -> str:
+    """Return what a model returns, unless its task implies that. A large one is left to the worker that predicts."""
+    task = context.task
+    if not behaviors.decides_output_kind(task._compute.behavior):
+        return ""
+    if task.output_kind is not None or task._imply_output_kind(module):
+        return task.output_kind or ""
+    parameters = sum(parameter.numel() for parameter in module.parameters())
+    if task._compute.shards_weights or parameters > MAX_PROBED_PARAMETERS or (split := find_split(context)) is None:
+        return ""
+    modes = {layer: layer.training for layer in module.modules()}
+    try:
+        with suppress(Exception), seed_rngs(context.run_seed, context.device), mute_logging(), torch.no_grad():
+            batch = context.batch(split, torch.arange(min(context.samples(split), PROBED_SAMPLES)))
+            if isinstance(task._align_targets(module, batch), torch.Tensor):
+                return find_output_kind(task, module, batch, task._compute_outputs(module.eval(), batch))
+        return ""  # the model cannot be called for predictions
+    finally:
+        for layer, is_training in modes.items():
+            layer.training = is_training
 
 
 def find_split(context: Context) -> Split | None:

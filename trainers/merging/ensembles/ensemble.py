@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ripieno.trainers.standalone_predictor import combine_logits, combine_outputs
+from ripieno.trainers.standalone_predictor import LOGITS, VALUES, combine_logits, combine_scores
 from ripieno.trainers.tasks.ensemble_interface import EnsembleBase
 from ripieno.trainers.tasks.model_outputs import get_config, get_logits, is_transformers_output
 
@@ -22,10 +22,12 @@ class Ensemble(EnsembleBase):
     Args:
         members: Classifiers with outputs [B, classes, …].
         is_regression: The members are regression models; return Σᵢ wᵢ·memberᵢ(x).
+        kind: "probabilities" or "independent_logits" if the members return those. The ensemble then does too.
     """
 
-    def __init__(self, members: Sequence[nn.Module], *, is_regression: bool = False) -> None:
+    def __init__(self, members: Sequence[nn.Module], *, is_regression: bool = False, kind: str = "") -> None:
         super().__init__()
+        self.kind = kind
         self.is_regression = is_regression
         self.members = nn.ModuleList(members)
         self.register_buffer("weights", torch.full((len(members),), 1 / len(members)))
@@ -41,7 +43,7 @@ class Ensemble(EnsembleBase):
         outputs = [member(*positional, **kwargs) for member in self.members]
         parts = [get_logits(output) for output in outputs]
         if positional or not is_transformers_output(outputs[0]):
-            return combine_outputs(parts, self.weights, is_regression=self.is_regression)
+            return combine_scores(parts, self.weights, self.kind or (VALUES if self.is_regression else LOGITS))
         config = get_config(self)
         logits = combine_logits(parts, self.weights, config)
         if kwargs.get("labels") is None:
@@ -58,10 +60,13 @@ class Stacked(Ensemble):
     Args:
         members: Models with outputs [B, classes], or [B, …] with `outputs` elements per sample.
         is_regression: The members are regression models; return Σᵢ wᵢ·memberᵢ(x) + b.
+        kind: See `Ensemble`.
     """
 
-    def __init__(self, members: Sequence[nn.Module], outputs: int, *, is_regression: bool = False) -> None:
-        super().__init__(members, is_regression=is_regression)
+    def __init__(
+        self, members: Sequence[nn.Module], outputs: int, *, is_regression: bool = False, kind: str = ""
+    ) -> None:
+        super().__init__(members, is_regression=is_regression, kind=kind)
         self.weights = torch.full((len(members) + 1, outputs), 1 / len(members))
         self.weights[-1] = 0
 

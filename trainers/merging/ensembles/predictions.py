@@ -33,13 +33,14 @@ class MemberPredictions:
 
     @classmethod
     def from_predictions(
-        cls, predictions: Sequence[Tensor], targets: Tensor, quantiles: Sequence[float] = ()
+        cls, predictions: Sequence[Tensor], targets: Tensor, quantiles: Sequence[float] = (), *, is_soft: bool = False
     ) -> MemberPredictions:
         """Validate and stack predictions.
 
         Args:
             predictions: Per member, probabilities [samples, classes] or values [samples, n].
             targets: Int64 labels [samples], values [samples, n], or [samples, 1] for quantiles.
+            is_soft: Floating-point targets are class probabilities, like the predictions.
         Raises:
             PredictionsInvalid: Shapes do not match, or a prediction is not finite.
         """
@@ -66,7 +67,7 @@ class MemberPredictions:
         return cls(
             members,
             (targets if is_regression else one_hot(targets, shape[1])).double(),
-            is_regression,
+            is_regression and not is_soft,
             tuple(quantiles),
         )
 

@@ -13,13 +13,15 @@ from torch import Tensor
 from ripieno.trainers.hooks.step_hooks import LoopHooks
 from ripieno.trainers.merging.ensembles.ensemble_weight_fitting import fit_ensemble_weights
 from ripieno.trainers.merging.method_registry import DISTILL
+from ripieno.trainers.models.reserved_kwarg_names import KIND
 from ripieno.trainers.operations.evaluate import validate_weights
 from ripieno.trainers.operations.merge.best_source import score_metrics
-from ripieno.trainers.operations.merge.ensemble import collect_member_predictions
+from ripieno.trainers.operations.merge.ensemble import collect_member_predictions, describe_members
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.operations.predict import compute_predictions
 from ripieno.trainers.operations.search.trial_training import TrialParams, TrialSchedule, train_segment
 from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.output_kinds import OUTPUT_KINDS
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.distillation_step import DistillationStep, Teacher
 from ripieno.trainers.training.worker_context import Context
@@ -65,7 +67,9 @@ def distill_ensemble(inputs: Mapping[str, Tensors], params: Mapping[str, Json], 
     predicted = collect_member_predictions(inputs, len(request.members), context)
     shares = fit_ensemble_weights(options["weights"], predicted).tolist()
     predictions = _predict_training_split(inputs, request, shares, context)
-    teacher = Teacher(predictions, predicted.is_regression, options["teacher"], options["temperature"])
+    described = describe_members(inputs["predictions.0"])
+    kind = OUTPUT_KINDS[described[KIND]] if KIND in described else ""
+    teacher = Teacher(predictions, predicted.is_regression, options["teacher"], options["temperature"], kind)
 
     start = inputs[f"source.{request.best}"]
     kept, kept_lr = {name: tensor.clone() for name, tensor in start.items()}, 0.0

@@ -10,12 +10,13 @@ import msgspec
 import torch
 from torch import Tensor
 
+from ripieno.trainers.errors import PredictionsInvalid
 from ripieno.trainers.merging.ensembles.conformal_intervals import require_calibration_samples
 from ripieno.trainers.merging.ensembles.ensemble_weight_fitting import fit_ensemble_weights, is_fitted
 from ripieno.trainers.merging.ensembles.predictions import FOLDS, MemberPredictions
 from ripieno.trainers.merging.method_registry import ENSEMBLE
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.models.reserved_kwarg_names import MEMBERS, OUTPUTS, VALUES
+from ripieno.trainers.models.reserved_kwarg_names import KIND, MEMBERS, OUTPUTS, VALUES
 from ripieno.trainers.operations.evaluate import collect_metrics
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tasks.dataset_splits import Split
@@ -59,7 +60,7 @@ def build_ensemble(inputs: Mapping[str, Tensors], params: Mapping[str, Json], co
     predicted = collect_member_predictions(inputs, len(numbers), context)
     require_calibration_samples(len(predicted.targets), predicted.quantiles)
     weights = fit_ensemble_weights(delta, predicted)
-    arguments = {VALUES: 1} if predicted.is_regression else {}
+    arguments = describe_members(inputs["predictions.0"])
     arguments |= {OUTPUTS: weights.shape[1]} if weights.dim() == 2 else {}
     members = {
         f"members.{number}.{name}": tensor
@@ -77,10 +78,21 @@ def build_ensemble(inputs: Mapping[str, Tensors], params: Mapping[str, Json], co
 def collect_member_predictions(inputs: Mapping[str, Tensors], members: int, context: Context) -> MemberPredictions:
     """Join the inputs "predictions.<n>". Raises PredictionsInvalid."""
     predictions = [inputs[f"predictions.{number}"] for number in range(members)]
-    kind = "values" if "values" in predictions[0] else "probabilities"
+    if any(describe_members(prediction) != describe_members(predictions[0]) for prediction in predictions):
+        raise PredictionsInvalid("the models return different kinds of outputs, such as logits and probabilities")
+    name = "values" if "values" in predictions[0] else "probabilities"
     return MemberPredictions.from_predictions(
-        [prediction[kind] for prediction in predictions], predictions[0]["targets"], context.task.quantiles
+        [prediction[name] for prediction in predictions],
+        predictions[0]["targets"],
+        context.task.quantiles,
+        is_soft=name == "probabilities",
     )
+
+
+def describe_members(predictions: Tensors) -> dict[str, int]:
+    """Return the arguments that tell an ensemble what its members return, given the predictions of one."""
+    arguments = {VALUES: 1} if "values" in predictions else {}
+    return arguments | ({KIND: int(predictions["kind"])} if "kind" in predictions else {})
 
 
 @dataclass(frozen=True, slots=True)
