@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, TensorDataset, default_collate
 
 from ripieno.trainers.data.batch_collation import load_samples
+from ripieno.trainers.data.class_agreement import ClassesDiffer
 from ripieno.trainers.data.class_labels import LABEL_ATTRIBUTES
 from ripieno.trainers.data.dataset_comparison import fingerprint_batch
 from ripieno.trainers.data.dataset_interface import describe_dataset
@@ -29,12 +30,12 @@ from ripieno.trainers.dry_run.input_and_report_types import DryRunPlan
 from ripieno.trainers.dry_run.state_dict_completeness import ModelPair
 from ripieno.trainers.errors import MetricsInvalid, NotVectorizable, PredictionsInvalid
 from ripieno.trainers.merging.ensembles.conformal_intervals import require_calibration_samples
-from ripieno.trainers.merging.ensembles.predictions import MemberPredictions
 from ripieno.trainers.mixed_precision import autocast
 from ripieno.trainers.model_interface import find_differences
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.models.reserved_kwarg_names import MEMBERS, VALUES
+from ripieno.trainers.models.reserved_kwarg_names import MEMBERS
 from ripieno.trainers.operations.evaluate import collect_metrics
+from ripieno.trainers.operations.merge.ensemble import collect_member_predictions, describe_members
 from ripieno.trainers.operations.operation_interface import Json
 from ripieno.trainers.operations.predict import compute_predictions, predict
 from ripieno.trainers.optimizing.optimizer_construction import export_optimizer_state, step_once
@@ -64,7 +65,10 @@ def count_samples(context: Context, split: Split) -> int:
     """Check that a split is a usable dataset and return its length."""
     call = f"{type(context.task).__name__}.data({split})"
     with report_user_errors(call):
-        dataset = context.dataset(split)
+        try:
+            dataset = context.dataset(split)
+        except ClassesDiffer as error:
+            raise CheckFailed(str(error)) from None
     if problem := diagnose_dataset(dataset):
         raise CheckFailed(f"{call} {problem}")
     with report_user_errors(f"len() of {call}"):
@@ -273,10 +277,9 @@ def check_ensemble_predictions(context: Context, part: DryRunPlan, count: int) -
     with report_user_errors("an ensemble"):
         outputs, _ = predict({"weights": context.new_model(part.model).weights()}, span, context)
         predictions = outputs["predictions"]
-        (predicted,) = (value for name, value in predictions.items() if name != "targets")
-        MemberPredictions.from_predictions([predicted] * 2, predictions["targets"], context.task.quantiles)
+        collect_member_predictions({"predictions.0": predictions}, 1, context)
         require_calibration_samples(count, context.task.quantiles)
-        ensemble = context.new_model({MEMBERS: [part.model], VALUES: "values" in predictions})
+        ensemble = context.new_model({MEMBERS: [part.model], **describe_members(predictions)})
         # The task must accept the ensemble's plain tensor, also where a member returns an object with logits.
         samples = range(min(count, context.evaluation_batch))
         collect_metrics(ensemble, Split.VALIDATION, samples, context)

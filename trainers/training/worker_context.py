@@ -16,8 +16,10 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, default_collate
 
+from ripieno._shared import behaviors
 from ripieno.trainers.data.batch_collation import CPU, Collate, count_elements, load_batch, move_batch
 from ripieno.trainers.data.batch_loader import BatchLoader
+from ripieno.trainers.data.class_agreement import require_same_classes
 from ripieno.trainers.data.class_labels import list_classes, read_labels
 from ripieno.trainers.data.client_partition import ClientIndices, Partition, partition_dataset
 from ripieno.trainers.data.dataset_comparison import fingerprint_dataset
@@ -442,11 +444,20 @@ class Context:
             yield
 
     def dataset(self, split: Split) -> Dataset[Any]:
-        """Return the cached result of `Task.data`."""
+        """Return the cached result of `Task.data`. Raises ClassesDiffer."""
         if split not in self._datasets:
             with seed_shared_rngs(self.run_seed, self.device):
-                self._datasets[split] = conform_dataset(self.task, self.task.data(split))
+                data = conform_dataset(self.task, self.task.data(split))
+            self._require_same_classes({**self._datasets, split: data})
+            self._datasets[split] = data
         return self._datasets[split]
+
+    def _require_same_classes(self, datasets: Mapping[Split, Dataset[Any]]) -> None:
+        """`predict` needs no check, since it matches the labels to the model's classes by name."""
+        task = self.task
+        if behaviors.compares_classes_of_splits(task._compute.behavior) and not task._compute.predicts:
+            named = {f"{type(task).__name__}.data({split})": data for split, data in datasets.items()}
+            require_same_classes(named, shares_head=not (task._has_custom_loss or task._has_custom_metrics))
 
 
 def _make_cache_key(settings: Mapping[str, Any]) -> str:
