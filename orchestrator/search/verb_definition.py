@@ -14,6 +14,7 @@ from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.core.messages import WORKER, Json
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Domain
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space, walk_parameters
+from ripieno.orchestrator.engine.spaces.trial_score import is_clearly_worse, to_score
 from ripieno.orchestrator.runtime.models.trial_table_rows import TrialRow, format_config_value
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
@@ -198,8 +199,23 @@ def _write_results(finished: FinishedRun) -> Results:
             *_write_table(finished, trials),
         ],
         parents=lineage.parents,
-        warnings=[*list_trial_warnings([*trials.table.trials.values()])],
+        warnings=[*list_trial_warnings([*trials.table.trials.values()]), *_warn_of_better_trial(trials, rows)],
     )
+
+
+def _warn_of_better_trial(trials: TrialSearch, rows: Sequence[TrialRow]) -> list[str]:
+    """Say if a saved trial scored clearly better than the retrained model, since only retrained ones are chosen."""
+    chosen, plan = trials.chosen, trials.settings.plan
+    best = next((row for row in rows if row.rank == 1), None)
+    if not chosen.confirmed or best is None or best.value is None:
+        return []
+    score = next((run.score for run in trials.confirmation.runs if run.weights == chosen.weights), None)
+    if score is None or not is_clearly_worse(score, to_score(best.value, plan.mode)):
+        return []
+    return [
+        f"the retrained model has the validation {plan.metric} {plan.to_metric(score):.4g}, but the saved trial "
+        f"{best.trial} has {best.value:.4g}, which may be luck. To deliver the best trial, set search.confirm to null"
+    ]
 
 
 def _find_failed_leaders(trials: TrialSearch) -> dict[int, str]:

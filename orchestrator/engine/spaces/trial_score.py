@@ -14,6 +14,9 @@ NO_METRIC = "completed"
 WORST = -sys.float_info.max
 """Score of a diverged or failed trial: below all others, and finite so that JSON can store it."""
 
+CLEAR_LOSS = 0.01
+"""The share of a plain alternative's score that a result may lose without a warning."""
+
 Mode: TypeAlias = Literal["max", "min"]
 
 # fmt: off
@@ -114,3 +117,8 @@ def compute_pareto_front(scores: Mapping[int, Scores]) -> Mapping[int, Scores]:
     for trial, trial_scores in scores.items():
         add_to_front(front, trial, trial_scores)
     return front
+
+
+def is_clearly_worse(score: float, alternative: float) -> bool:
+    """Return whether a delivered result deserves a warning, given the score of its plain alternative."""
+    return alternative > WORST and alternative - score > CLEAR_LOSS * abs(alternative)

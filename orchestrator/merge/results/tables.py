@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
 from ripieno.orchestrator.engine.core.messages import GIVEN, Ref
-from ripieno.orchestrator.engine.spaces.trial_score import Mode, to_score
+from ripieno.orchestrator.engine.spaces.trial_score import Mode, is_clearly_worse, to_score
 from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.merge.results.charts import chart_candidates, chart_cosines
 from ripieno.orchestrator.merge.results.chosen_method import CHOSEN_ROW, SOURCE_ROW
@@ -80,7 +80,19 @@ def write_results(finished: FinishedRun) -> Results:
     write_durably(folder / "merge.json", [json.dumps(manifest, indent=1).encode()])
     lineage = find_source_lineage(finished)
     printed = _summarize(rows, strategy, selection, flips)
-    return Results(tags=lineage.tags, rows=printed, parents=lineage.parents)
+    assert source is not None
+    warnings = _warn_of_worse_result(chosen, source, selection)
+    return Results(tags=lineage.tags, rows=printed, parents=lineage.parents, warnings=warnings)
+
+
+def _warn_of_worse_result(chosen: MergeEntry, source: MergeEntry, selection: SelectionMetric) -> list[str]:
+    ours, plain = (entry.value(selection.metric) for entry in (chosen, source))
+    if not is_clearly_worse(selection.score(ours), selection.score(plain)):
+        return []
+    return [
+        f"the merged model has the validation {selection.metric} {ours:.4g}, but {source.label} alone has {plain:.4g}. "
+        "Use that model, or try another merge.method"
+    ]
 
 
 def find_source_lineage(run: LocatedRun) -> Lineage:
