@@ -22,6 +22,9 @@ MAX_VALUES = 10_000
 MAX_NESTING = 100
 """Maximum depth after expanding aliases."""
 
+_NO_BREAK_SPACE = re.compile("(?:^ *|^ *-|^[^#\n]*?:)\N{NO-BREAK SPACE}", re.MULTILINE)
+"""One in an indentation or after a key, as text that is copied from a web page has."""
+
 EXACT = 2**53
 """Floats below this represent integers exactly."""
 
@@ -54,17 +57,17 @@ class Document:
     duplicates: list[Duplicate] = field(default_factory=list)
 
 
-def load_yaml(file: Path, *, yes_no: bool = False) -> Any:
+def load_yaml(file: Path, *, as_pyyaml: bool = False) -> Any:
     """Return the data of a YAML or JSON file. Of duplicate keys, the last wins.
 
     Args:
         file: The file, in UTF-8.
-        yes_no: Read yes, no, on and off as booleans, as tools that use PyYAML's defaults do.
+        as_pyyaml: Read scalars as tools that use PyYAML's defaults do, such as `no` and `off` as false.
 
     Raises:
         UnreadableYaml: The file cannot be read, is not YAML, or exceeds a limit.
     """
-    return parse_yaml(read_text(file), yes_no=yes_no).data
+    return parse_yaml(read_text(file), as_pyyaml=as_pyyaml).data
 
 
 def read_text(file: Path) -> str:
@@ -81,12 +84,14 @@ def read_text(file: Path) -> str:
     raise UnreadableYaml(f"is larger than the maximum of {MAX_BYTES:,} bytes")
 
 
-def parse_yaml(text: str, *, yes_no: bool = False, verbatim: Callable[[Keys], bool] = lambda keys: False) -> Document:
+def parse_yaml(
+    text: str, *, as_pyyaml: bool = False, verbatim: Callable[[Keys], bool] = lambda keys: False
+) -> Document:
     """Parse YAML or JSON text; see `load_yaml`. The YAML lists whose path `verbatim` accepts hold only strings."""
     document = Document()
     is_json, value = _parse_json(text)
     try:
-        loader = (_YesNoLoader if yes_no else _Loader)(text.replace("\t", " ") if is_json else text)
+        loader = (_PyYamlLoader if as_pyyaml else _Loader)(text.replace("\t", " ") if is_json else text)
         root = loader.get_single_node()
         if root is None:
             return document
@@ -97,6 +102,9 @@ def parse_yaml(text: str, *, yes_no: bool = False, verbatim: Callable[[Keys], bo
             return document
     except yaml.MarkedYAMLError as error:
         line = error.problem_mark.line + 1 if error.problem_mark else 1
+        if found := _NO_BREAK_SPACE.search(text):
+            line = text.count("\n", 0, found.start()) + 1
+            raise UnreadableYaml("has a no-break space (U+00A0), which YAML does not take for a space", line) from None
         raise UnreadableYaml(f"is not valid YAML: {error.problem}", line) from None
     except (yaml.YAMLError, ValueError) as error:
         raise UnreadableYaml(f"is not valid YAML: {getattr(error, 'reason', error)}", 1) from None
@@ -131,20 +139,23 @@ def _parse_number(text: str) -> int | float:
 
 
 def _construct_float(loader: yaml.SafeLoader, node: yaml.ScalarNode) -> int | float:
-    is_name = node.value.lower().endswith(("inf", "nan"))  # .inf and .nan, which float() rejects
-    return loader.construct_yaml_float(node) if is_name else _parse_number(node.value)
+    is_special = node.value.lower().endswith(("inf", "nan")) or ":" in node.value  # float() rejects .inf and 1:30.5
+    return loader.construct_yaml_float(node) if is_special else _parse_number(node.value)
 
 
 _Loader.add_constructor("tag:yaml.org,2002:float", _construct_float)
 
 
-class _YesNoLoader(_Loader):
-    """The same, with the booleans of YAML 1.1."""
+class _PyYamlLoader(_Loader):
+    """PyYAML's own scalars: `no` is false, 010 is octal. Its users read 1e-3 as a number later, and need no dates."""
+
+    yaml_implicit_resolvers = {  # noqa: RUF012 - PyYAML declares it this way
+        first: [(tag, pattern) for tag, pattern in resolvers if not tag.endswith(("timestamp", "value"))]
+        for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
+    }
 
 
-_YesNoLoader.add_implicit_resolver(
-    "tag:yaml.org,2002:bool", re.compile(r"^(?:yes|Yes|YES|no|No|NO|on|On|ON|off|Off|OFF)$"), list("yYnNoO")
-)
+_PyYamlLoader.add_implicit_resolver("tag:yaml.org,2002:float", re.compile(rf"^(?:{_NUMBER})$"), list("-+.0123456789"))
 
 
 def _parse_json(text: str) -> tuple[bool, Any]:

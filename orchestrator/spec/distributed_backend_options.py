@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
@@ -11,7 +12,7 @@ from pydantic import BeforeValidator, Field, JsonValue, model_validator
 from ripieno._shared.uri_detection import describe_uri
 from ripieno.orchestrator.spec.shared_sections import OneOf, PerWorker, Section
 from ripieno.trainers.distributed.backend_config import list_offloads
-from ripieno.trainers.yaml_reader import UnreadableYaml, load_yaml
+from ripieno.trainers.yaml_reader import UnreadableYaml, load_yaml, read_text
 
 
 class DdpOptions(Section):
@@ -27,9 +28,21 @@ def _load_if_path(config: Any) -> Any:
     if isinstance(config, str) and (why := describe_uri(config)):
         raise ValueError(f"the file {why}")
     try:
-        return load_yaml(Path(config)) if isinstance(config, str) else config
+        return _load_file(Path(config)) if isinstance(config, str) else config
     except UnreadableYaml as error:
         raise ValueError(f"the file {config} {error.problem}") from None
+
+
+def _load_file(file: Path) -> Any:
+    """Read a configuration with DeepSpeed's own parser, which allows comments, or else as YAML."""
+    if file.suffix not in (".yaml", ".yml"):
+        text = read_text(file)
+        with suppress(ImportError, ValueError, RecursionError):  # the YAML reader then gives the error and its line
+            import hjson  # a dependency of DeepSpeed
+
+            if text.rstrip().endswith("}") and re.search(r"^\s*\{", text, re.MULTILINE):  # else it is indented YAML
+                return hjson.loads(text, object_pairs_hook=dict)
+    return load_yaml(file)
 
 
 class DeepspeedOptions(Section):

@@ -85,7 +85,9 @@ def read_file(file: Path) -> Source:
     if not isinstance(parsed.data, dict):
         description = "empty" if parsed.data is None else f"{format_value(parsed.data)}, not a mapping"
         raise _make_read_error(f"{file}:1", f"is {description}. A minimal spec has {MINIMAL_SPEC}.")
-    return _translate_sweep(parsed) if is_sweep(parsed.data) else parsed
+    if is_sweep(parsed.data):
+        return _translate_sweep(_parse(text, lambda line: f"{file}:{line}", as_pyyaml=True))
+    return parsed
 
 
 def _translate_sweep(sweep: Source) -> Source:
@@ -95,7 +97,9 @@ def _translate_sweep(sweep: Source) -> Source:
     if problems := [Problem(sweep.place(keys), keys, collapse_lines(message)) for keys, message in reader.problems]:
         raise SpecInvalid(sweep.sort_problems(problems))
     locations: dict[Keys, str] = {("search", ours): sweep.place((theirs,)) for ours, theirs in LOCATIONS.items()}
-    locations |= {("search", "space", name): sweep.place(("parameters", name)) for name in sweep.data["parameters"]}
+    locations |= {
+        ("search", "space", name): sweep.place(("parameters", name)) for name in map(str, sweep.data["parameters"])
+    }
     return Source(reader.spec, {(): sweep.place(()), **locations}, sweep.problems)
 
 
@@ -142,10 +146,10 @@ def _put(data: dict[str, Any], keys: Sequence[str], value: object) -> None:
     node[int(keys[-1]) if isinstance(node, list) else keys[-1]] = value
 
 
-def _parse(text: str, locate: Callable[[int], str], outer: Keys = ()) -> Source:
+def _parse(text: str, locate: Callable[[int], str], outer: Keys = (), *, as_pyyaml: bool = False) -> Source:
     """Parse a document that stands at `outer` in the spec. `locate` formats a line number. Raises `SpecInvalid`."""
     try:
-        document = parse_yaml(text, verbatim=lambda keys: (*outer, *keys) in ARGUMENT_LISTS)
+        document = parse_yaml(text, as_pyyaml=as_pyyaml, verbatim=lambda keys: (*outer, *keys) in ARGUMENT_LISTS)
     except UnreadableYaml as error:
         raise _make_read_error(locate(error.line), f"{error.problem}.") from None
     problems = []

@@ -95,3 +95,16 @@ def test_keys_that_would_fail_or_be_ignored_are_rejected_by_name(config: Any, ke
     with pytest.raises(SpecInvalid, match=fact) as caught:
         check_config(config)
     assert [problem.keys for problem in caught.value.problems] == [(*CONFIG, *keys)]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '{\n  // ZeRO\n  "zero_optimization": {"stage": 2, "reduce_bucket_size": 5e8,}, /* a: 1 */\n}',
+        "# unquoted\n{\n  zero_optimization: {\n    stage: 2\n    reduce_bucket_size: 5e8\n  }\n}\n",
+    ],
+)
+def test_a_file_is_read_as_deepspeed_reads_it(tmp_path: Path, text: str) -> None:
+    hjson = pytest.importorskip("hjson")
+    (file := tmp_path / "ds.json").write_text(text)
+    assert check_statically(make_spec(str(file))).train.trainer.deepspeed.config == hjson.loads(text)

@@ -80,3 +80,10 @@ def test_an_unsupported_key_is_rejected_by_name(read, changes, keys):
     with pytest.raises(SpecInvalid) as invalid:
         read(**changes)
     assert [problem.keys for problem in invalid.value.problems] == [keys]
+
+
+def test_values_are_those_of_pyyaml_which_wandb_uses(tmp_path):
+    text = "program: a.py\nmethod: grid\nparameters: {a: {values: [yes, no, 'no', 010]}, b: {values: [Off, on]}}"
+    (tmp_path / "sweep.yaml").write_text(text)
+    expected = {name: {"choice": own["values"]} for name, own in yaml.safe_load(text)["parameters"].items()}
+    assert check_statically(tmp_path / "sweep.yaml").search.space == expected

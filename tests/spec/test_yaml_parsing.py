@@ -149,7 +149,7 @@ def test_the_nesting_limit_applies_through_aliases() -> None:
 def test_files_of_other_tools_can_have_the_booleans_of_pyyaml(tmp_path: Path) -> None:
     text = "[yes, No, ON, off, true, nope, 'no', y]"
     (file := tmp_path / "other.yaml").write_text(text, encoding="utf-8-sig")
-    assert load_yaml(file, yes_no=True) == yaml.safe_load(text)
+    assert load_yaml(file, as_pyyaml=True) == yaml.safe_load(text)
     assert load_yaml(file)[:2] == ["yes", "No"]
 
 
@@ -165,3 +165,16 @@ def test_a_folder_and_binary_data_are_refused(project_folder: Path) -> None:
     (project_folder / "model.yaml").write_bytes(b"a: \xff\xfe")
     with pytest.raises(SpecInvalid, match=r"UTF-8 \(byte 3\)\.$"):
         read_file(project_folder / "model.yaml")
+
+
+def test_files_of_other_tools_have_the_numbers_of_pyyaml(tmp_path: Path) -> None:
+    text = "[010, 0b11, 0x1f, 1_000, 1:30, 1:30.5, -.5, 08, 1.0e-3, .inf]"
+    (file := tmp_path / "other.yaml").write_text(text)
+    assert load_yaml(file, as_pyyaml=True) == [-0.5 if item == "-.5" else item for item in yaml.safe_load(text)]
+
+
+@pytest.mark.parametrize("text", ["a: 1\nb:\N{NO-BREAK SPACE}2\nd: 2", "a:\n\N{NO-BREAK SPACE} b: 1\n  c: 2"])
+def test_a_no_break_space_is_named_with_its_line(text: str) -> None:
+    with pytest.raises(UnreadableYaml, match=r"U\+00A0") as error:
+        parse_yaml(text)
+    assert error.value.line == 2

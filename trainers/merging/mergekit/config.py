@@ -110,7 +110,7 @@ MISPLACED = {"normalize": "parameters", "int8_mask": "parameters", "pad_to_multi
 def read_config(file: Path, note: Callable[[str], None]) -> Config:
     """Read a configuration and check its keys and types. `note` gets ignored keys. Raises ConfigurationInvalid."""
     try:
-        data = load_yaml(file, yes_no=True)
+        data = load_yaml(file, as_pyyaml=True)
         return msgspec.convert(_normalize(data, note) if isinstance(data, dict) else data, Config, strict=False)
     except UnreadableYaml as error:
         raise ConfigurationInvalid(str(file), (f"the file {error}",)) from error
