@@ -43,7 +43,13 @@ from ripieno.orchestrator.tracking.dataset_record import (
 )
 from ripieno.orchestrator.tracking.file_digests import TABLE_SUFFIXES, hash_files, select_data_files
 from ripieno.orchestrator.tracking.params_and_tags import get_start_ms
-from ripieno.orchestrator.tracking.sample_digests import BUDGET_BYTES, BUDGET_S, hash_all_samples, hash_some_samples
+from ripieno.orchestrator.tracking.sample_digests import (
+    BUDGET_BYTES,
+    BUDGET_S,
+    hash_all_samples,
+    hash_some_samples,
+    names_files,
+)
 from ripieno.trainers import Split, Task
 from ripieno.trainers.data.batch_collation import CPU
 from ripieno.trainers.rng_seeding import seed_shared_rngs
@@ -97,12 +103,13 @@ def profile_samples(task: Task, split: Split, seed: int, budget_s: float = BUDGE
         with watch_files(probed), seed_shared_rngs(seed, CPU):
             data: Any = task.data(split)
             sampled, count, size_bytes = hash_some_samples(data)
+            has_paths = names_files(data)
         fits = budget_s > 0 and size_bytes * len(data) <= BUDGET_BYTES * count
         with watch_files(rest):
             whole = hash_all_samples(data, budget_s) if fits else ""
     except (Exception, SystemExit) as error:  # the user's code may raise anything
         return _describe_error(error), select_data_files(probed)
-    profile = DataProfile(len(data), sha256=whole, sampled_sha256=sampled, sampled_rows=count)
+    profile = DataProfile(len(data), sha256=whole, sampled_sha256=sampled, sampled_rows=count, has_paths=has_paths)
     return profile, select_data_files(probed) | (select_data_files(rest) if whole else set())
 
 

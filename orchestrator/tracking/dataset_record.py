@@ -47,6 +47,7 @@ class DataProfile(msgspec.Struct, frozen=True, omit_defaults=True):
         sha256: The digest of all samples, or "" if they exceed the budget.
         sampled_sha256: The digest of `sampled_rows` samples.
         problem: Why the samples that the run read are unknown, or "".
+        has_paths: The samples name files or URIs, whose content no digest covers.
     """
 
     num_rows: int | None = None
@@ -57,6 +58,7 @@ class DataProfile(msgspec.Struct, frozen=True, omit_defaults=True):
     sampled_sha256: str = ""
     sampled_rows: int = 0
     problem: str = ""
+    has_paths: bool = False
 
     @property
     def digest(self) -> str:
@@ -71,6 +73,9 @@ class DataProfile(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return a line for people."""
         if self.problem:
             samples = f"unknown, because {self.problem}"
+        elif self.has_paths:
+            hashed = "their" if self.sha256 else f"{self.sampled_rows} samples'"
+            samples = f"{self.num_rows:,} samples that name files; {hashed} paths are hashed, but not the files"
         else:
             samples = f"{self.num_rows:,} samples, {'all' if self.sha256 else f'only {self.sampled_rows}'} hashed"
         files = join_some([file.describe() for file in self.files], self.num_files)

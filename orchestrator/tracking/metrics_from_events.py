@@ -19,7 +19,7 @@ from ripieno.orchestrator.engine.core.messages import (
 )
 from ripieno.orchestrator.runtime.summary.late_worker_results import ResultClassifier, Verdict, compute_quantiles
 from ripieno.orchestrator.runtime.summary.run_outcome_types import MAX_WORKERS_SHOWN
-from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
+from ripieno.orchestrator.tracking.name_sanitizing import MetricNames, sanitize_name
 
 SPAN_S = 5.0
 FIRST_ROUNDS, RECORD_EVERY_S = 500, 0.5
@@ -176,7 +176,7 @@ class EntrySampler:
 
 
 class Point(NamedTuple):
-    """One value of one metric. MLflow keeps NaN, but stores an infinity as the largest float."""
+    """One value of one metric."""
 
     key: str
     value: float
@@ -188,11 +188,12 @@ def make_points(entry: Entry, started_ms: int) -> Iterator[Point]:
     """Yield the metrics of an entry's rows, closed rounds and span. `started_ms` is the run's start in Unix time."""
     timestamp_ms = started_ms + round(entry.now_s * 1000)
     by_step = {closed.round: started_ms + round(closed.closed_s * 1000) for closed in entry.closed}  # differ in a lease
+    names = MetricNames(name for row in entry.rows for name in row.metrics)
     for row in entry.rows:
         for name, value in row.metrics.items():
             if MOVED_METRIC + name in row.metrics:
                 continue
-            yield Point(sanitize_name(name), float(value), by_step.get(row.step, timestamp_ms), row.step)
+            yield Point(names.assign(name), float(value), by_step.get(row.step, timestamp_ms), row.step)
     for name, value, step in _iter_round_metrics(entry):
         yield Point(name, value, by_step[step], step)
     if entry.span is not None:

@@ -8,6 +8,7 @@ import getpass
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import wraps
+from math import isinf, nan
 from pathlib import Path
 from typing import Any
 
@@ -61,6 +62,11 @@ class _Client(MlflowClient):  # type: ignore[misc]
     log_model_artifacts = _allow_slow_upload(MlflowClient.log_model_artifacts)
 
 
+def make_metric(point: Point, **links: str | None) -> Metric:
+    """Return a point for MLflow. An infinity becomes NaN, since MLflow would store it as the largest finite number."""
+    return Metric(point.key, nan if isinf(point.value) else point.value, point.timestamp_ms, point.step, **links)
+
+
 class MlflowRun:
     """An MLflow run. MLflow's errors pass through, and every method is safe to retry."""
 
@@ -69,8 +75,7 @@ class MlflowRun:
 
     def log(self, points: Sequence[Point], params: Sequence[Param] = ()) -> None:
         """Log points. MLflow takes 1,000 per request and ignores duplicates."""
-        metrics = [Metric(point.key, point.value, point.timestamp_ms, point.step) for point in points]
-        self.client.log_batch(self.run_id, metrics=metrics, params=params, synchronous=True)
+        self.client.log_batch(self.run_id, metrics=[*map(make_metric, points)], params=params, synchronous=True)
 
     def read_logged(self, key: str) -> set[tuple[int, int]]:
         """Return (timestamp_ms, step) of every logged value of a metric."""

@@ -58,7 +58,7 @@ from ripieno.orchestrator.tracking.mlflow_writer_connection import (
     SystemMetrics,
     encode_frame,
 )
-from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM, sanitize_name
+from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM, MetricNames, sanitize_name
 from ripieno.orchestrator.tracking.nested_runs_lock import NestedRunsBusy
 from ripieno.orchestrator.tracking.params_and_tags import get_section, get_start_ms, is_command, read_queue_tags
 from ripieno.orchestrator.tracking.request_timeouts import (
@@ -209,7 +209,8 @@ class Writer:
 
         def to_points(metrics: Mapping[str, float]) -> list[Point]:
             names = [name for name in metrics if sanitize_name(MOVED_METRIC + name) not in {*measured, *self._latest}]
-            return [Point(sanitize_name(name), metrics[name], *measured.get(name, last)) for name in names]
+            keys = MetricNames(names)
+            return [Point(keys.assign(name), metrics[name], *measured.get(name, last)) for name in names]
 
         model_points = to_points(final.metrics)
         points = model_points + to_points(final.figures)
@@ -443,7 +444,7 @@ class Writer:
         """Return whether retrying cannot help. While catching up, no other process will create a parent run."""
         if refusal is not None:  # it may be fixed while the run is in progress
             return self._catching_up or self._inbox.ends_within(0.0)
-        refused = getattr(error, "error_code", "") in REFUSALS
+        refused = getattr(error, "error_code", "") in REFUSALS or "IntegrityError" in str(error)
         waits_for_other = isinstance(error, ParentMissing | NestedRunsBusy)
         return refused or isinstance(error, FileNotFoundError | CodeDamaged) or (self._catching_up and waits_for_other)
 

@@ -20,7 +20,7 @@ from ripieno.orchestrator.tracking.lazy_mlflow_import import import_for_models
 from ripieno.orchestrator.tracking.lineage import log_datasets
 from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
-from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
+from ripieno.orchestrator.tracking.name_sanitizing import MetricNames, sanitize_name
 from ripieno.orchestrator.tracking.nested_runs_lock import lock_nested_runs
 from ripieno.orchestrator.tracking.params_and_tags import CHANGED, VALUE_LENGTH
 from ripieno.orchestrator.tracking.reported_curves import ReportedCurves, TrialCurves
@@ -256,7 +256,8 @@ def _create_child_run(run: MlflowRun, parent: Run, child: ChildRun, zero_ms: int
 
 
 def _make_points(child: ChildRun, ended_ms: int) -> list[Point]:
-    return [Point(sanitize_name(name), value, ended_ms, step) for name, value, step in child.metrics]
+    names = MetricNames(name for name, _, _ in child.metrics)
+    return [Point(names.assign(name), value, ended_ms, step) for name, value, step in child.metrics]
 
 
 def _sanitize_params(child: ChildRun) -> dict[str, str]:

@@ -10,7 +10,7 @@ from typing import Any
 
 from ripieno.orchestrator.engine.storage.user_logged_data import index_reports, read_report
 from ripieno.orchestrator.tracking.metrics_from_events import Point
-from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
+from ripieno.orchestrator.tracking.name_sanitizing import MetricNames
 
 POINTS_PER_BATCH = 1000
 
@@ -29,6 +29,7 @@ class TrialCurves:
         self.unread = deque[int]()
         self._batch: list[Point] = []
         self._attempt = 0
+        self._names = MetricNames()
         self._furthest: dict[str, Point] = {}
         self._before: dict[str, Point] = {}  # the furthest of earlier attempts
         self._latest: dict[str, float] = {}  # also from repeated steps
@@ -69,8 +70,9 @@ class TrialCurves:
         if record["attempt"] != self._attempt:
             self._attempt = record["attempt"]
             self._before = dict(self._furthest)
+        self._names.add(name for name, *_ in record["points"])
         for name, value, timestamp_ms, step in record["points"]:
-            point = Point(sanitize_name(name), value, timestamp_ms, step)
+            point = Point(self._names.assign(name), value, timestamp_ms, step)
             self._latest[point.key] = value
             if point.key not in self._before or step > self._before[point.key].step:
                 self._batch.append(point)

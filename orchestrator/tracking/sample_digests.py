@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import time
 from collections.abc import Iterator, Mapping, Set
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
+from pathlib import PurePath
 from typing import Any
 
 import numpy as np
@@ -23,6 +25,7 @@ PROBED_SAMPLES = 64
 BATCH_SAMPLES = 256
 BUDGET_BYTES = 1 << 30
 BUDGET_S = 5.0
+MAX_SCHEME = 12
 MAX_DEPTH = 8  # of objects within a sample, which may refer to each other
 
 
@@ -38,6 +41,20 @@ def hash_some_samples(data: Any) -> tuple[str, int, int]:
                 digest.update(part)
                 size_bytes += len(part)
     return digest.hexdigest(), count, size_bytes
+
+
+def names_files(data: Any) -> bool:
+    """Return whether a dataset's first sample has the path of a file, which the task may open later."""
+    with seed_shared_rngs(0, CPU):
+        return len(data) > 0 and _has_path(load_samples(data, torch.tensor([0])))
+
+
+def _has_path(value: Any, depth: int = 0) -> bool:
+    if isinstance(value, str | PurePath):
+        return os.path.isfile(value) or "://" in str(value)[:MAX_SCHEME].partition(" ")[0]  # noqa: PTH113 - any text
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    return depth < MAX_DEPTH and isinstance(value, list | tuple) and any(_has_path(item, depth + 1) for item in value)
 
 
 def hash_all_samples(data: Any, budget_s: float) -> str:
