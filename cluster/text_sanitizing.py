@@ -8,6 +8,8 @@ import re
 from functools import lru_cache
 from urllib.parse import quote, quote_plus, unquote
 
+from ripieno.cluster.secret_names import is_secret
+
 SECRETS_ENV = "RIPIENO_SECRETS"
 """Environment variable with the comma-separated names of the variables that hold secrets."""
 
@@ -23,6 +25,16 @@ _SECRET_NAME = re.compile(
     r"|odbc_connect|connection_?string|dsn)\d?$",
     re.IGNORECASE,
 )
+_NAMED_VALUE = re.compile(
+    r"""(?<![\w.-])(?=
+        (?P<name>[\w.+-]{1,80}+)
+        (?:=|["']:\ (?=["'])|(?P<space>[ ]))
+        (?:(?P<quote>["'])(?P<quoted>[^"'\\\n]{1,4096}+)(?P=quote)|(?P<bare>[^\s"'\\;&|,()-][^\s"'\\;&|()]{0,4096}+))
+    )""",
+    re.VERBOSE,
+)
+"""`name=value`, `"name": "value"` or `name value`. It consumes nothing, so a value may be the next match's name."""
+
 MAX_MESSAGE_CHARS = 1 << 14
 """Maximum length of an error message or traceback, so that the result carrying it can be delivered."""
 
@@ -34,7 +46,12 @@ _LINE_BREAKS_AND_TABS = re.compile("[\t\n\u2028\u2029]")
 
 
 def redact(text: str) -> str:
-    """Hide the run's secrets, and the user names, passwords, keys and signatures in URIs."""
+    """Hide what `redact_code` hides, and the values of options and variables whose names mark them as secrets."""
+    return _hide_named_values(redact_code(text))
+
+
+def redact_code(text: str) -> str:
+    """Hide the run's secrets, and the credentials in URIs. In Python code, `token=token` must stay as it is."""
     return _hide_parameters(_USER_INFO.sub("", hide_secrets(text)))
 
 
@@ -62,6 +79,17 @@ def _hide_parameters(text: str) -> str:
         if is_secret and (value := _VALUE.match(text, found.end())):
             pieces += [text[start : found.end()], HIDDEN]
             start = value.end()
+    return "".join([*pieces, text[start:]])
+
+
+def _hide_named_values(text: str) -> str:
+    pieces, start = [], 0
+    for found in _NAMED_VALUE.finditer(text):
+        group = "quoted" if found["quote"] else "bare"
+        is_pair = not found["space"] or found["name"].startswith("--")
+        if is_pair and found.start() >= start and is_secret(found["name"], found[group]):
+            pieces += [text[start : found.start(group)], HIDDEN]
+            start = found.end(group)
     return "".join([*pieces, text[start:]])
 
 

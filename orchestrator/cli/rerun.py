@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from ripieno.cluster.text_sanitizing import sanitize_cell
+from ripieno.cluster.text_sanitizing import HIDDEN, sanitize_cell
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.runs.location.entry_points import RERUN, Call
 from ripieno.orchestrator.runs.preflight.locate_spec import locate_spec
@@ -54,11 +54,22 @@ def prepare_rerun(reference: str, overrides: Sequence[str]) -> dict[str, Any]:
     for sentence in _describe_rerun(record, origin, packages):
         print(sanitize_cell(sentence), file=sys.stderr, flush=True)
     spec = check_statically(data, overrides)
+    _require_secrets(reference, spec.model_dump(mode="json"))
     activate_environment(spec, Path(spec.state))
     add_import_paths(*(Path.cwd() / path for path in (*record.paths, ".")))
     comparison = query_run(reference, uri, "data", spec.task).strip() if spec.task else ""
     print(comparison or "The run recorded no data, so they cannot be compared.", file=sys.stderr, flush=True)
     return data
+
+
+def _require_secrets(reference: str, value: Any, keys: tuple[str, ...] = ()) -> None:
+    """Raise BadInput if the spec still has a value that was hidden from MLflow."""
+    if isinstance(value, dict | list):
+        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
+            _require_secrets(reference, inner, (*keys, str(key)))
+    elif isinstance(value, str) and keys[0] != "tracking" and HIDDEN in (value, value.partition("=")[2]):
+        name = ".".join(keys)
+        raise BadInput(f"{name} of {reference} is a secret, which MLflow does not have. Pass it with --set {name}=…")
 
 
 def _find_server(overrides: Sequence[str]) -> str:

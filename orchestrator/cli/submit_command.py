@@ -152,7 +152,27 @@ def submit(
         return
     from ripieno.orchestrator.cli.watch_command import watch_runs
 
-    watch_runs(client, runs, state)
+    try:
+        watch_runs(client, runs, state)
+    except typer.Exit as ended:
+        if ended.exit_code:
+            _name_left_out_files(client, runs, state)
+        raise
+
+
+def _name_left_out_files(client: Client, runs: Sequence[str], state: Path) -> None:
+    """Say which of the files that failed runs have missed are on this machine, but were not uploaded."""
+    from ripieno.orchestrator.runs.client.credentials_file import is_remote
+    from ripieno.orchestrator.runs.client.left_out_files import find_left_out
+
+    for run in client.describe(runs) if is_remote(state) else ():
+        error = run.outcome.reason if run.outcome else run.why
+        for name in find_left_out(error, Path.cwd()) if run.status == "failed" else ():
+            print(
+                f"{name} was not uploaded, because Git ignores it, or it is hidden or generated. Run `git add -f "
+                f"{shlex.quote(name)}`, and submit again with --name {run.run}. Pass secrets by environment.secrets.",
+                file=sys.stderr,
+            )
 
 
 def _describe_preemption(run: str, spec: Spec) -> str:

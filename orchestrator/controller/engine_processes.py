@@ -265,7 +265,7 @@ class LocalEngines:
                 ended = read_end_record(_get_run_folder(entry))
                 return EngineExit("failed", summarize_failure(outcome.reason, ended.reason if ended else ""))
             if (refusal := get_refusal_path(self._folder, entry.run)).exists():
-                return EngineExit("failed", refusal.read_text(encoding="utf-8", errors="replace"))
+                return EngineExit("failed", redact_credentials(refusal.read_text(encoding="utf-8", errors="replace")))
             return EngineExit("", redact_credentials(read_last_error(get_log_path(self._folder, entry.run))))
         except JournalDamaged as damaged:
             return EngineExit("failed", str(damaged))
@@ -325,6 +325,7 @@ def summarize_failure(reason: str, cause: str = "") -> str:
 
     A command's reason starts with its last output, which is skipped up to the `cause` that the journal records.
     """
+    reason, cause = redact_credentials(reason), redact_credentials(cause)
     _, traceback, rest = reason.rpartition("Traceback (most recent call last):\n")
     lines = (rest if traceback else rest[max(0, rest.find(cause)) :]).splitlines()
     return next((line for line in lines if line and not line[0].isspace()), reason)

@@ -16,7 +16,7 @@ from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.storage.code_copies import find_owner, read_copy
 from ripieno.orchestrator.engine.storage.git_status import DIRTY, mark_dirty
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.orchestrator.engine.storage.uris import redact_credentials
+from ripieno.orchestrator.engine.storage.uris import redact_source
 from ripieno.orchestrator.runtime.user_code.used_sources import list_used_files
 from ripieno.orchestrator.tracking.params_and_tags import get_section
 
@@ -109,7 +109,7 @@ def list_packages() -> dict[str, str]:
 
 def _share_file(sources: SourceFiles, file: str, target: Path | None) -> SourceRecord:
     content = read_member(*sources.members[file])
-    shared = redact_credentials(content.data.decode(errors="surrogateescape")).encode(errors="surrogateescape")
+    shared = redact_source(file, content.data)
     digest = sha256(shared).hexdigest()
     if target is None:
         return SourceRecord(digest, withheld="tracking.upload_code is false")

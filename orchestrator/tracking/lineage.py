@@ -5,14 +5,14 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping, Sequence
 
-from mlflow.entities import LoggedModelInput, Metric
+from mlflow.entities import LoggedModelInput
 from mlflow.exceptions import MlflowException
 from mlflow.utils.mlflow_tags import MLFLOW_PARENT_RUN_ID
 
 from ripieno.orchestrator.runtime.result_files.final_results_payload import CHILD, ParentRun
 from ripieno.orchestrator.tracking.dataset_record import RECORDED, DatasetRecord
 from ripieno.orchestrator.tracking.metrics_from_events import Point
-from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
+from ripieno.orchestrator.tracking.mlflow_run import MlflowRun, make_metric
 from ripieno.orchestrator.tracking.mlflow_searches import find_final_model
 
 PARENTS = "ripieno.parents"
@@ -48,7 +48,7 @@ def log_datasets(
         if (point.key, point.timestamp_ms, point.step) not in linked:
             dataset = by_split.get(point.key.partition("_")[0])
             name, digest = (dataset.name, dataset.profile.digest) if dataset else (None, None)
-            metrics.append(Metric(*point, model_id=logged.model_id, dataset_name=name, dataset_digest=digest))
+            metrics.append(make_metric(point, model_id=logged.model_id, dataset_name=name, dataset_digest=digest))
     run.client.log_batch(run.run_id, metrics=metrics, synchronous=True)
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.journal.records import Started
-from ripieno.orchestrator.engine.storage.uris import redact_credentials
+from ripieno.orchestrator.engine.storage.uris import redact_spec
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
 
 VALUE_LENGTH = 5000  # characters; MLflow's own limits are 6,000 (parameters) and 8,000 (tags)
@@ -63,9 +63,9 @@ def get_section(spec: Json, name: str) -> Mapping[str, Any]:
 def make_tags(started: Started) -> dict[str, str]:
     """Return the tags that identify a run: its name, spec hash, seed, code and environment."""
     commit = _COMMIT.search(started.commit)
-    own = get_section(started.spec, "tracking").get("tags", {})
+    own = get_section(redact_spec(started.spec), "tracking").get("tags", {})
     tags = {
-        **{sanitize_name(name): redact_credentials(text)[:VALUE_LENGTH] for name, text in own.items()},
+        **{sanitize_name(name): text[:VALUE_LENGTH] for name, text in own.items()},
         "mlflow.source.name": "ripieno",
         "mlflow.source.type": "LOCAL",
         "ripieno.run": started.run,

@@ -20,7 +20,7 @@ from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.tracking.mlflow_searches import FINAL_MODEL, has_logged_models
 from ripieno.orchestrator.tracking.model_linking import link_model
-from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
+from ripieno.orchestrator.tracking.name_sanitizing import MetricNames, sanitize_name
 from ripieno.orchestrator.tracking.nested_mlflow_runs import TrialRuns, is_same_param
 
 PROGRESS = "mlflow-logged.json"
@@ -50,6 +50,7 @@ class UserRecords:
         self._run, self._folder, self._offset = run, folder, 0
         self._renamed = {FINAL_MODEL: USER_MODEL} if has_final_model else {}
         self._offsets: dict[str, int] = {}  # by MLflow run, since `track sync` may send to several servers
+        self._names = MetricNames()
         self.trials = TrialRuns(run, folder)
         self.rejected: dict[str, None] = {}
         with suppress(OSError, ValueError, KeyError, TypeError):
@@ -99,8 +100,9 @@ class UserRecords:
         return top + slash + rest
 
     def _send_values(self, run: MlflowRun, records: Sequence[Mapping[str, Any]]) -> None:
+        self._names.add(name for record in records for name in record.get("metrics", ()))
         points = [
-            Point(sanitize_name(name), value, record["ms"], record["step"])
+            Point(self._names.assign(name), value, record["ms"], record["step"])
             for record in records
             for name, value in record.get("metrics", {}).items()
         ]

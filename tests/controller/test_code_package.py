@@ -11,6 +11,7 @@ import pytest
 
 from ripieno.cluster.zip_archives import extract_files
 from ripieno.orchestrator.engine.storage.user_code_archive import list_package_files, pack_folder
+from ripieno.orchestrator.runs.client.left_out_files import find_left_out
 from tests.support.user_projects import commit_all, git, write_files
 
 needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
@@ -84,3 +85,20 @@ def test_scripts_stay_executable(tmp_path):
     extract_files(zipfile.ZipFile(io.BytesIO(pack_folder(project))), tmp_path / "copy")
     assert subprocess.check_output([tmp_path / "copy" / "train.sh"]) == b"3\n"
     assert not os.access(tmp_path / "copy" / "task.py", os.X_OK)
+
+
+@needs_git
+@pytest.mark.parametrize("is_inside_a_repository_that_ignores_it", [False, True])
+def test_a_gitignore_applies_without_a_repository(tmp_path, is_inside_a_repository_that_ignores_it):
+    if is_inside_a_repository_that_ignores_it:
+        commit_all(write_files(tmp_path, {".gitignore": "project/"}))
+    files = {"task.py": "", "keys.py": "", ".gitignore": "keys.py", "a/b.py": "", "a/c.sh": "", "a/.gitignore": "*.sh"}
+    assert list_package_files(write_files(tmp_path / "project", files)) == ["a/b.py", "task.py"]
+
+
+@needs_git
+def test_a_missing_file_is_named_only_if_the_upload_left_it_out(tmp_path):
+    write_files(tmp_path, {"job.py": "", "settings.py": "", "conf/a.csv": "", ".gitignore": "settings.py\n*.csv"})
+    assert find_left_out("ModuleNotFoundError: No module named 'settings'", tmp_path) == ["settings.py"]
+    assert find_left_out("No such file or directory: '/srv/runs/work/conf/a.csv'", tmp_path) == ["conf/a.csv"]
+    assert find_left_out("No module named 'job'; No module named 'absent'", tmp_path) == []

@@ -1,18 +1,29 @@
 """Submitted commands on a real controller: their working directories and code, and runs that must not start twice."""
 
+import gzip
 import json
+import os
+import re
 import signal
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
 import psutil
 import pytest
+from starlette.testclient import TestClient
 
 import ripieno
 from ripieno._shared.code_importer import SourceFiles
+from ripieno.orchestrator.controller.run_queue import Queue
+from ripieno.orchestrator.controller.webhooks import Webhook, build_notifications
 from ripieno.orchestrator.engine.storage.code_copies import list_versions, read_copy
 from ripieno.orchestrator.runs.client.controller_client import Client
+from ripieno.orchestrator.runs.html_report.report import write_report
+from ripieno.orchestrator.runs.replay.run_archive import open_bundle, write_bundle
+from ripieno.orchestrator.runs.web_ui.server import Source, create_app
 from tests.support import edited_project
 from tests.support.edited_project import project  # noqa: F401
 from tests.support.forked_command import Command
@@ -163,3 +174,55 @@ def test_replacements_keep_the_code_and_a_resume_by_hand_takes_a_fix(state):
     client.resume(run)
     assert client.wait(run).status == "done"
     assert read_versions(state, run, "kept_task.py") == [edited_project.TASK + loss, edited_project.TASK]
+
+
+def test_submit_exits_with_the_code_of_its_command_and_hides_its_secrets_everywhere(state, tmp_path, monkeypatch):
+    """Not covered: the run's folder and its copy in `storage`, a literal in a tracked Python file, an unnamed value."""
+    files = {
+        ".gitignore": "local_keys.py\njob.json",
+        "local_keys.py": "KEY = 'made-up-ignored'",
+        ".env": "TOKEN=made-up-dotenv",
+        "fit.sh": 'export HF_TOKEN=made-up-script\necho "$DECLARED"\necho "wrong arguments: $*" >&2\nexit 3\n',
+    }
+    monkeypatch.chdir(write_files(tmp_path / "project", files))
+    words = ["--hf_token=made-up-option", "--api-key", "made-up-word", "db.password=made-up-override"]
+    spec = {
+        "command": ["sh", "fit.sh", *words, "https://ann:made-up-uri@example.org/a"],
+        "environment": {"variables": {"WANDB_API_KEY": "made-up-variable"}, "secrets": ["DECLARED"]},
+        "tracking": {"uri": f"sqlite:///{tmp_path}/mlflow/mlflow.db", "tags": {"auth_token": "made-up-tag"}},
+    }
+    (tmp_path / "project/job.json").write_text(json.dumps(spec))
+    connect(state, "dora")
+    environment = {**os.environ, "RIPIENO_ACCESS": str(state.parent / "dora.json"), "DECLARED": "made-up-declared"}
+    submit = [sys.executable, "-m", "ripieno", "submit", "job.json", "--name", "secretive"]
+    submitted = subprocess.run(submit, env=environment, capture_output=True, text=True, check=False)
+    assert submitted.returncode == 3, submitted.stderr
+    assert str(state) not in "".join(line for line in submitted.stdout.splitlines() if "ripieno " in line)
+
+    write_bundle(state / "secretive", tmp_path / "bundle.tar.gz")
+    open_bundle(tmp_path / "bundle.tar.gz", tmp_path / "bundle")
+    write_report("report", {state / "secretive": ""}, tmp_path / "report.html", compared=False)
+    with TestClient(create_app(Source(state, str)), base_url="http://127.0.0.1") as browser:
+        pages = browser.get("/").text + browser.get("/runs/secretive").text
+    hook = Webhook(url="http://127.0.0.1:1", all_runs=True)
+    notifications = build_notifications(Queue(state).get("secretive"), {"chat": hook})
+    places = {
+        "MLflow": read_files(tmp_path / "mlflow"),
+        "bundle": read_files(tmp_path / "bundle"),
+        "report": (tmp_path / "report.html").read_text(),
+        "web UI": pages,
+        "webhook": str([statement.compile().params for statement in notifications]),
+        "another user's client": repr(connect(state, "eve").run("secretive")),
+    }
+    assert not {(place, secret) for place, text in places.items() for secret in re.findall(r"made-up-\w+", text)}
+    assert [place for place, text in places.items() if "--hf_token=***" not in text] == []
+    assert not [file for name in ("local_keys.py", ".env") for file in state.rglob(name)]
+
+
+def read_files(folder):
+    contents = (
+        gzip.decompress(file.read_bytes()) if file.suffix == ".gz" else file.read_bytes()
+        for file in folder.rglob("*")
+        if file.is_file()
+    )
+    return b"\n".join(contents).decode(errors="replace")

@@ -46,13 +46,24 @@ def find_ignored(folder: Path, names: Collection[str]) -> set[str]:
     text = "\0".join(f"./{name}" for name in asked.values())
     if (answer := _run_git(folder, *question, text=text)) is None:
         top = min([folder, *ruled], key=lambda place: len(place.parts))
-        with TemporaryDirectory() as empty:
-            _run_git(Path(empty), "init", "--bare", "--template=", ".")
-            answer = _run_git(folder, f"--git-dir={empty}", f"--work-tree={top}", *question, text=text)
+        answer = _run_without_repository(folder, top, *question, text=text)
     if answer is None:
         return set(names)
     ignored = set(answer.split("\0"))
     return {name for name in names if f"./{asked[name]}" in ignored}
+
+
+def list_unignored_files(folder: Path) -> set[str] | None:
+    """Return the files that a folder's own `.gitignore` files leave, without a repository. None if Git fails."""
+    answer = _run_without_repository(folder, folder.resolve(), "ls-files", "-z", "--others", "--exclude-standard")
+    return None if answer is None else set(answer.split("\0")) - {""}
+
+
+def _run_without_repository(folder: Path, top: Path, *arguments: str, text: str = "") -> str | None:
+    """Run Git as if `top` were a new repository."""
+    with TemporaryDirectory() as empty:
+        _run_git(Path(empty), "init", "--bare", "--template=", ".")
+        return _run_git(folder, f"--git-dir={empty}", f"--work-tree={top}", *arguments, text=text)
 
 
 def _run_git(folder: Path, *arguments: str, text: str = "", timeout_s: float | None = None) -> str | None:

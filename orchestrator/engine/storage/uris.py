@@ -1,26 +1,52 @@
 """URI helpers: credential redaction, path joining and rejection where a path is needed."""
 
+import re
 from collections.abc import Mapping
+from itertools import pairwise
 from pathlib import Path
 
 from ripieno._shared.uri_detection import COPY_FIX, STATE_FIX, describe_uri
-from ripieno.cluster.text_sanitizing import redact
+from ripieno.cluster.secret_names import is_secret
+from ripieno.cluster.text_sanitizing import HIDDEN, redact, redact_code
 from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.errors import BadInput
 
+_OPTION = re.compile(r"(--[\w.-]+)=(.*)", re.DOTALL)
+
 
 def redact_credentials(text: str) -> str:
-    """Remove user names, passwords and keys from the URIs in a string, and hide the run's secrets."""
+    """Remove the credentials from the URIs, options and variables in a string, and hide the run's secrets."""
     return redact(text)
 
 
-def redact_spec(value: Json) -> Json:
-    """Apply `redact_credentials` to every string in a spec, and leave out the trials that a search inherits."""
+def redact_source(name: str, content: bytes) -> bytes:
+    """Like `redact_credentials` for a source file. A Python file keeps its names' values, which are mostly code."""
+    text = content.decode(errors="surrogateescape")
+    return (redact_code if name.endswith(".py") else redact)(text).encode(errors="surrogateescape")
+
+
+def redact_spec(value: Json, name: str = "") -> Json:
+    """Hide the credentials in every string of a spec, and leave out the trials that a search inherits.
+
+    Args:
+        name: The key or option that the value belongs to.
+    """
     if isinstance(value, Mapping):
-        return {name: redact_spec(inner) for name, inner in value.items() if name != "inherited_trials"}
+        return {key: redact_spec(inner, str(key)) for key, inner in value.items() if key != "inherited_trials"}
     if isinstance(value, list | tuple):
-        return [redact_spec(inner) for inner in value]
-    return redact_credentials(value) if isinstance(value, str) else value
+        return [redact_spec(inner, _name_argument(before, inner)) for before, inner in pairwise([None, *value])]
+    if not isinstance(value, str):
+        return value
+    if is_secret(name, value):
+        return HIDDEN
+    option = _OPTION.fullmatch(value)  # its value may have spaces and quotes
+    return f"{option[1]}={HIDDEN}" if option and is_secret(*option.groups()) else redact_credentials(value)
+
+
+def _name_argument(before: Json, value: Json) -> str:
+    """Return the option that an item of a command line is the value of, or ""."""
+    is_option = isinstance(before, str) and before.startswith("-") and "=" not in before
+    return str(before) if is_option and not str(value).startswith("--") else ""
 
 
 def is_object_store(uri: str) -> bool:

@@ -9,7 +9,7 @@ from zipfile import ZIP_DEFLATED, ZIP_STORED
 
 from ripieno._shared.code_importer import get_active_copy, get_active_files
 from ripieno.cluster.zip_archives import FileContent, open_archive, read_content, read_member, zip_contents, zip_files
-from ripieno.orchestrator.engine.storage.git_status import list_git_files
+from ripieno.orchestrator.engine.storage.git_status import list_git_files, list_unignored_files
 from ripieno.orchestrator.engine.storage.private_working_directory import ARCHIVE, PrivateDirectory
 from ripieno.orchestrator.engine.storage.run_folder import SCRIPT_TASKS
 from ripieno.orchestrator.errors import BadInput
@@ -89,8 +89,8 @@ def pack_folder(
 def list_package_files(folder: Path, warn: Callable[[str], None] = lambda message: None) -> Sequence[str]:
     """List the files that Git tracks, with submodules, and other files unless they are ignored, hidden or generated.
 
-    A folder that Git ignores entirely counts as being outside the repository. `warn` receives a message for each
-    omission that users may not expect.
+    A folder that Git ignores entirely counts as being outside the repository, where only its own `.gitignore` files
+    apply. `warn` receives a message for each omission that users may not expect.
     """
     files = _list_files(folder, (), lambda path, why: warn(f"{path.relative_to(folder)} is not uploaded: {why}"))
     return sorted(str(file.relative_to(folder)) for file in files)
@@ -123,6 +123,9 @@ def _list_files(folder: Path, above: Sequence[Path], omit: Callable[[Path, str],
             list_git_files(folder, "--others", "--exclude-standard"),
         )
     in_git = bool(tracked or untracked)
+    if not in_git and (folder / ".gitignore").is_file() and (unignored := list_unignored_files(folder)) is not None:
+        untracked = unignored
+        in_git = bool(unignored or above)
     for name in sorted(tracked | untracked if in_git else (path.name for path in folder.iterdir())):
         path = folder / name
         if name not in tracked and _is_excluded(folder, name, omit):

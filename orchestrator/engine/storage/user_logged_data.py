@@ -16,7 +16,8 @@ from typing import IO, Any
 
 from ripieno._shared.run_logging.data_files import STAMPS_FIELD, FileStamp
 from ripieno._shared.run_logging.log_functions import normalize_file_name
-from ripieno.cluster.text_sanitizing import SECRETS_ENV, hide_secrets, redact
+from ripieno.cluster.text_sanitizing import SECRETS_ENV, hide_secrets
+from ripieno.orchestrator.engine.storage.uris import redact_spec
 
 RECORDS, ARTIFACTS = "logged.jsonl", "artifacts"
 STAMPS = "data-files.jsonl"
@@ -49,7 +50,7 @@ class UserLog:
         stored = {"source": source, **record}
         for kind in stored.keys() & {"metrics", "params", "tags"}:
             values = stored[kind].items()
-            stored[kind] = {hide_secrets(k): v if kind == "metrics" else redact(v) for k, v in values}
+            stored[kind] = {hide_secrets(k): v if kind == "metrics" else redact_spec(v, k) for k, v in values}
         if "file" in stored:
             stored["file"] = normalize_file_name(hide_secrets(stored["file"]))
             self._store_file(self._folder / ARTIFACTS / stored["file"], file)

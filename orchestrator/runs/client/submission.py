@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import secrets
+import shutil
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
@@ -188,6 +189,8 @@ def prepare_submission(draft: Draft, *, upload: bool) -> tuple[pb.SubmitRequest,
         raise BadInput(
             f"{spec.flower.project} is outside {folder}, which is uploaded. Submit the project from its folder"
         )
+    if (folder / ".gitignore").is_file() and not shutil.which("git"):
+        raise BadInput(f"{folder} has a .gitignore, which only Git can apply to the upload. Install Git.")
     required = _list_required_files(spec, folder)
     package = pack_folder(folder, required=required, warn=lambda message: print(message, file=sys.stderr))
     if request.commit and has_untracked_files(folder, package):

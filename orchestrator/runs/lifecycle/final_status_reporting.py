@@ -101,7 +101,7 @@ def _build_outcome(
         run=run.files.run,
         folder=run.files.path,
         outcome=ending.outcome,
-        reason=ending.reason,
+        reason=redact_credentials(ending.reason),
         metrics={**ending.metrics(summary), **ending.training_loss(summary), **ending.results.metrics},
         rounds=0 if run.spec.searches_objective or run.spec.flower else summary.rounds,
         done=done,

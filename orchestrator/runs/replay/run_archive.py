@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import tarfile
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -15,9 +16,10 @@ from ripieno._shared.code_importer import CodeCopy, SourceFiles
 from ripieno.orchestrator.engine.core.messages import Event, EventBatch, Failure, Result
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.journal.records import Ended, Record, Started
-from ripieno.orchestrator.engine.storage.code_copies import find_latest_version
-from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.orchestrator.engine.storage.uris import redact_credentials, redact_spec
+from ripieno.orchestrator.engine.storage.code_copies import find_latest_version, find_owner
+from ripieno.orchestrator.engine.storage.git_status import find_ignored
+from ripieno.orchestrator.engine.storage.run_folder import SCRIPT_TASKS, RunFolder
+from ripieno.orchestrator.engine.storage.uris import redact_credentials, redact_source, redact_spec
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, list_stage_folders, read_replayable
 from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome, save_outcome
@@ -25,6 +27,8 @@ from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome, 
 SUFFIX = ".tar.gz"
 CODE = "code"
 VERSIONS = "versions.txt"
+LEFT_OUT = "left-out.txt"
+"""The names of the source files that are not in `CODE`, because Git ignores them."""
 
 
 class NotABundle(BadInput):
@@ -47,8 +51,8 @@ def write_bundle(folder: Path, target: Path, logs: Iterable[Path] = ()) -> Seque
     """Write a run, or a chain with its stages, to the archive `target`. Return the names of the files in it.
 
     The bundle has journals, specs, outcomes, the newest snapshots, logs (including the extra `logs`), package versions
-    and the user modules that the task imports. It has no data or models, and credentials are removed from URIs. Raises
-    JournalDamaged.
+    and the user modules that the task imports, unless Git ignores them. It has no data or models, and credentials are
+    hidden. Raises JournalDamaged.
     """
     folder = folder.resolve()
     with TemporaryDirectory() as temporary:
@@ -89,7 +93,7 @@ def _copy_run(run: RecordedRun, target: RunFolder) -> None:
     finally:
         journal.close()
     (target.journal / "lock").unlink()
-    _copy_text(run.files.spec, target.spec)
+    _copy_json(run.files.spec, target.spec)
     for log in run.files.path.glob("*.log"):
         _copy_text(log, target.path / log.name)
     for snapshot in sorted(run.files.snapshots.glob("*.json"))[-1:]:
@@ -106,16 +110,21 @@ def _sanitize_record(record: Record) -> Record:
     """Remove secrets from a record and point its paths at the bundled code."""
     match record:
         case Started(spec=spec):
-            shared: Any = redact_spec(spec)
-            match spec:
-                case {"search": {"inherited_trials": trials}}:
-                    shared["search"]["inherited_trials"] = trials
+            shared = _redact_keeping_trials(spec)
             return record._replace(spec={**shared, "storage": None}, folder=f"../{CODE}", paths=(f"../{CODE}",))
         case EventBatch(events=events):
             return record._replace(events=tuple(_strip_secrets(event) for event in events))
         case Ended(reason=reason):
             return record._replace(reason=redact_credentials(reason), models={})
     return record
+
+
+def _redact_keeping_trials(spec: Any) -> Any:
+    shared: Any = redact_spec(spec)
+    match spec:
+        case {"search": {"inherited_trials": trials}}:
+            shared["search"]["inherited_trials"] = trials
+    return shared
 
 
 def _strip_secrets(event: Event) -> Event:
@@ -133,11 +142,36 @@ def _copy_code(run: RecordedRun, target: Path) -> None:
     for name, _ in run.started.sources:
         for file in (Path(path) / name for path in run.started.paths):
             source = None if kept is None else kept.read(str(file))
-            if source is not None or file.is_file():
-                text = (file.read_bytes() if source is None else source).decode(errors="replace")
+            if source is None and not file.is_file():
+                continue
+            if _is_ignored(file, kept):
+                with (target / LEFT_OUT).open("a", encoding="utf-8") as names:
+                    print(name, file=names)
+            else:
                 (target / name).parent.mkdir(parents=True, exist_ok=True)
-                (target / name).write_text(redact_credentials(text), encoding="utf-8")
-                break
+                (target / name).write_bytes(redact_source(name, file.read_bytes() if source is None else source))
+            break
+
+
+def _is_ignored(file: Path, kept: SourceFiles | None) -> bool:
+    """Return whether Git ignored a file when the run copied it or, without such a copy, does so now."""
+    if file.parent.parent.name == SCRIPT_TASKS:
+        return False
+    if kept is not None and (owner := find_owner(kept.roots, file)):
+        return str(file.relative_to(owner.path)) in owner.ignored
+    return bool(find_ignored(file.parent, [file.name]))
+
+
+def _copy_json(file: Path, target: Path) -> None:
+    """Copy a file in which the name of a secret may be a key, or the item before it."""
+    try:
+        content = json.loads(file.read_bytes())
+    except (OSError, ValueError):
+        content = None
+    if content is None or _redact_keeping_trials(content) == content:
+        _copy_text(file, target)
+    else:
+        target.write_text(json.dumps(_redact_keeping_trials(content), indent=2), encoding="utf-8")
 
 
 def _copy_text(file: Path, target: Path) -> None:

@@ -128,6 +128,5 @@ def _read_engine_log(source: Source, run: RunRecord) -> Text | None:
     if not (data := run.queued and source.ask(lambda client: client.read_end(run.name, ENGINE_LOG_BYTES))[0]):
         return None
     whole_lines = data[data.find(b"\n") + 1 if len(data) == ENGINE_LOG_BYTES else 0 :]
-    return Text(
-        "Log of the run's main process", TERMINAL_CODE.sub("", whole_lines.decode(errors="replace")), is_log=True
-    )
+    text = redact(TERMINAL_CODE.sub("", whole_lines.decode(errors="replace")))
+    return Text("Log of the run's main process", text, is_log=True)
