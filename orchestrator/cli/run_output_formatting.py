@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
@@ -16,6 +17,7 @@ from rich.text import Text
 
 from ripieno.cluster.text_sanitizing import sanitize_cell
 from ripieno.orchestrator.engine.core.messages import Cause
+from ripieno.orchestrator.engine.storage.git_status import COMMIT_ENV
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import DEFAULT_STATE
 from ripieno.orchestrator.runs.replay.run_status import Run, find_metric_name
@@ -84,7 +86,9 @@ def render_outcome(
         for name in sorted(outcome.metrics, key=rank_metric)
     ]
     own_rows = dict(outcome.rows)
-    rows = [(label, value) for label, value in rows if label not in own_rows]
+    counts_trials = "trials" in own_rows or "trials so far" in dict(extra_rows)  # by status, and more recently
+    replaced = {*own_rows, *(["stopped early"] if counts_trials else ())}
+    rows = [(label, value) for label, value in rows if label not in replaced]
     if outcome.time_saved is not None:
         rows.append(("time saved", _format_time_saved(outcome.time_saved)))
     if outcome.waiting is not None:
@@ -290,10 +294,14 @@ def render_commands(commands: Iterable[tuple[str, str]]) -> RenderableType:
 def build_commands(folder: Path, verbs: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
     """Build (command, label) pairs for a run, replacing {} by its name and adding --state if needed."""
     state = folder.parent
-    state_option = (
-        "" if state.absolute() == DEFAULT_STATE.absolute() else f" --state {shlex.quote(_shorten_path(state))}"
-    )
+    needs_state = state.absolute() != DEFAULT_STATE.absolute() and not _is_uploaded()
+    state_option = f" --state {shlex.quote(_shorten_path(state))}" if needs_state else ""
     return [(f"ripieno {verb.format(folder.name)}{state_option}", purpose) for verb, purpose in verbs]
+
+
+def _is_uploaded() -> bool:
+    """Return whether this is the engine of uploaded code, whose owner reads its output on another machine."""
+    return COMMIT_ENV in os.environ
 
 
 def format_mlflow_command(outcome: Outcome) -> str:
@@ -356,8 +364,11 @@ def _format_goodput(outcome: Outcome) -> str:
 
 def _list_fault_rows(faults: Faults) -> Iterator[tuple[str, str]]:
     """Yield rows for failures and recovery times."""
-    if faults.failures:
-        failed = ", ".join(f"{count:,} {cause}" for cause, count in sorted(faults.failures.items()))
+    failures = dict(faults.failures)
+    if repeated := failures.pop(Cause.PREEMPTED, 0):  # also the work that was open when the run failed or stopped
+        yield "interrupted", f"{format_count(repeated, 'work items')}, by a stop of the run or of a worker"
+    if failures:
+        failed = ", ".join(f"{count:,} {cause}" for cause, count in sorted(failures.items()))
         if faults.retried:  # restarts of trials and commands are not counted there
             failed += f"; {faults.retried:,} retried"
         yield "failed", failed
@@ -400,14 +411,15 @@ def _suggest_commands(outcome: Outcome) -> Sequence[tuple[str, str]]:
     if outcome.unregistered:
         return [*commands, *build_commands(outcome.folder, [("track sync {}", "register")])]
     verbs = [("show {} --why", "decisions")]
+    retry = ("submit --name {} …" if _is_uploaded() else "resume {}", "after a fix")  # a resume keeps the upload
     if EXIT_CODE in outcome.tags:  # a command has no rounds to explain and no weights to reproduce
-        verbs = [*([("resume {}", "after a fix")] if outcome.exit_code else []), ("logs {}", "output")]
+        verbs = [*([retry] if outcome.exit_code else []), ("logs {}", "output")]
     elif outcome.outcome == "done":
         verbs.append(("replay {}", "reproduce"))
     elif outcome.outcome == "interrupted":
         verbs.insert(0, ("resume {}", "resume"))
     elif Cause.NON_FINITE not in outcome.faults.failures:  # divergence needs a new learning rate, so a new run
-        verbs.insert(0, ("resume {}", "after a fix"))
+        verbs.insert(0, retry)
     if outcome.outcome == "failed":
         verbs.append(("bundle {}", "bug report"))
     return [*commands, *build_commands(outcome.folder, verbs)]

@@ -6,8 +6,10 @@ from typing import Annotated, Any
 
 import typer
 
+from ripieno.orchestrator.cli.queue_commands import find_submitted
 from ripieno.orchestrator.cli.remote_commands import forward_if_remote
 from ripieno.orchestrator.cli.shared_options import RUNS, RunName, State
+from ripieno.orchestrator.engine.storage.run_lookup import NoSuchRun
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.errors import OrderRefused
 
@@ -54,7 +56,14 @@ def steer(
         add=_parse_config(add[0]) if add else None,
     )
     forward_if_remote("steer", [run], state, None, format_options(order))
-    print(send_order(run, state, order))
+    try:
+        print(send_order(run, state, order))
+    except NoSuchRun:
+        if (queued := find_submitted(run, state, quiet=True)) is None:
+            raise
+        raise OrderRefused(
+            f"{run} is {queued.status}, but its search has not started. Try again once it has."
+        ) from None
 
 
 def _parse_config(text: str) -> Any:

@@ -196,8 +196,8 @@ def _follow_log(client: Client, run: str) -> SubmittedRun:
     while True:
         text, now = print_log(read, text)
         tell(f"{run} {now.status}" + (f": {now.why}" if now.why else ""))
-        if now.status in FINISHED_STATUSES:
-            return now
+        if now.status in FINISHED_STATUSES:  # a record that comes with the log lacks the outcome
+            return _retry_until_answered(partial(client.run, run), partial(tell, UNREACHABLE_MESSAGE))
         time.sleep(POLL_INTERVAL_S)
 
 

@@ -25,6 +25,7 @@ MAX_TRIALS_PER_WORKER = 64
 """Limit on the trials that share a worker by `trial_resources`."""
 
 DEFAULT_TRIALS, MAX_TRIALS = 27, 100_000
+UNUSED_RATE = 1e-3
 OPEN_ENDED_METHODS = ("random", "sobol", "asha", "hyperband", "median", "tpe", "gp", "cma_es", "nsga2")
 """Methods that need not know the number of trials, and so can go on until a budget is spent."""
 
@@ -329,7 +330,15 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
         has_budget = any(map(value.get, ("budget_s", "budget_steps", "budget_gpu_s")))
         if name == "grid" or (has_budget and name in OPEN_ENDED_METHODS):
             value = {"trials": MAX_TRIALS, **value}
-        return cls._name_bare_metric(value)
+        return cls._name_bare_metric(cls._fill_searched_rate(value))
+
+    @classmethod
+    def _fill_searched_rate(cls, value: dict[str, Any]) -> dict[str, Any]:
+        """Give an optimizer without `lr` a rate for the checks, if every trial gets its own from the space."""
+        optimizer, space = value.get("optimizer"), value.get("space")
+        if not (isinstance(optimizer, Mapping) and isinstance(space, Mapping)) or "lr" in optimizer:
+            return value
+        return {**value, "optimizer": {**optimizer, "lr": UNUSED_RATE}} if "optimizer.lr" in space else value
 
     @classmethod
     def _name_bare_metric(cls, value: Any) -> Any:

@@ -13,6 +13,7 @@ from rich.console import Console, RenderableType
 from ripieno.orchestrator.cli import run_output_formatting
 from ripieno.orchestrator.cli.quorum_decision_report import HEADER, WIDTH, DecisionTable, group_rounds
 from ripieno.orchestrator.engine.core.messages import ClosedRound, Decision, DecisionRecord
+from ripieno.orchestrator.engine.storage.git_status import COMMIT_ENV
 from ripieno.orchestrator.runs.replay.run_status import Run
 from ripieno.orchestrator.runtime.summary.run_outcome_types import (
     MAX_WORKERS_SHOWN,
@@ -77,6 +78,19 @@ def test_an_interrupted_run_shows_how_to_resume(outcome: Outcome) -> None:
     stopped = replace(outcome, outcome="interrupted", model_file=None, weights_sha256="")
     assert "ripieno resume r-7f3" in printed(run_output_formatting.render_outcome(stopped))
     assert "replay" not in printed(run_output_formatting.render_outcome(stopped))
+
+
+def test_interrupted_work_is_not_listed_as_failed(outcome):
+    lines = printed(run_output_formatting.render_outcome(replace(outcome, faults=Faults({"preempted": 1}))))
+    labels = {line.split()[0] for line in lines.splitlines() if line}
+    assert labels & {"interrupted", "failed"} == {"interrupted"}
+
+
+def test_an_uploaded_run_suggests_no_path_on_the_controller(outcome, monkeypatch):
+    failed = replace(outcome, outcome="failed", folder=Path("/controller/state/r-7f3"))
+    assert "--state /controller/state" in printed(run_output_formatting.render_outcome(failed))
+    monkeypatch.setenv(COMMIT_ENV, "{}")
+    assert "--state" not in printed(run_output_formatting.render_outcome(failed))
 
 
 def test_a_failed_run_shows_the_users_traceback_first(outcome: Outcome) -> None:

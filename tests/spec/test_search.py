@@ -276,3 +276,12 @@ def test_searches_that_cannot_start_from_one_model_are_rejected(
 
 def test_few_trials_are_valid_without_confirmation(tmp_path: Path) -> None:
     assert problems(tmp_path, trials=2, method="random") == []
+
+
+def test_an_optimizer_needs_no_learning_rate_if_the_space_has_one(tmp_path):
+    assert problems(tmp_path, optimizer={"name": "adamw"}) == []
+    assert problems(tmp_path, optimizer={"name": "sgd"}, space={"model.width": {"choice": [4, 8]}}) != []
+
+
+def test_a_choice_takes_a_list_of_values():
+    assert Choice([16, 32]) == Choice.of(16, 32)

@@ -158,7 +158,7 @@ class VocabulariesDiffer(MergeError):
         return (
             f"sources {self.source!r} and {self.peer!r} have different vocabularies{count_note}: "
             f"token ID {self.token_id} is {self.token!r} in the first and {self.expected!r} in the second. "
-            "Merge models that share a vocabulary."
+            "Merge models that share a vocabulary, or align them by a mergekit configuration with `tokenizer_source`."
         )
 
 

@@ -251,12 +251,14 @@ def _is_occupied(out: Path) -> bool:
 
 
 def _parse_options(given: Sequence[str]) -> Mapping[str, Any]:
-    """Parse NAME=VALUE pairs. A value that is not valid JSON is a string."""
+    """Parse NAME=VALUE pairs. A mapping or a list is YAML, as in a spec. Other values are JSON, or strings."""
+    from ripieno.trainers.yaml_reader import parse_yaml  # imports YAML
+
     options = {}
     for pair in given:
         name, _, value = pair.partition("=")
         try:
-            options[name] = json.loads(value)
+            options[name] = parse_yaml(value).data if value.startswith(("{", "[")) else json.loads(value)
         except ValueError:
             options[name] = value
     return options

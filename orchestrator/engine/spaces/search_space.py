@@ -6,7 +6,7 @@ space covers architecture and training hyperparameters. A configuration maps the
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import exp, floor, inf, log, prod
 from random import Random
@@ -147,10 +147,15 @@ class Choice:
     """A categorical parameter.
 
     Args:
-        options: One or more distinct options.
+        options: One or more distinct options. A plain value, as in `Choice([16, 32])`, becomes an `Option`.
     """
 
     options: tuple[Option, ...]
+
+    def __post_init__(self) -> None:
+        given: Iterable[Any] = self.options
+        options = tuple(option if isinstance(option, Option) else Option(option) for option in given)
+        object.__setattr__(self, "options", options)
 
     @classmethod
     def of(cls, *values: Json) -> Choice:

@@ -235,3 +235,12 @@ def test_the_earlier_entry_points_run_the_same_command(tmp_path: Path, module: s
     subprocess.run([sys.executable, "-m", module, "slerp", one, *flags, two, "--out", out], check=True, cwd=tmp_path)
     manifest = json.loads((out / "merge.json").read_bytes())
     assert (manifest["options"], len(manifest["files"])) == ({"t": 0.25}, 2)
+
+
+def test_an_option_is_written_as_in_a_spec(tmp_path):
+    base, one, two = (saved(tmp_path, name, seed) for seed, name in enumerate(("base", "one", "two")))
+    options = ["--option", "alpha={each: [1, -0.5]}", "--base", base, "--out", str(tmp_path / "out")]
+    assert run_merge_command(["task_arithmetic", *options, one, two]) == 0
+    start, first, second = (open_source(name, Path(name)).tensor("weight") for name in (base, one, two))
+    merged = open_source("out", tmp_path / "out").tensor("weight")
+    torch.testing.assert_close(merged, first - 0.5 * (second - start))
