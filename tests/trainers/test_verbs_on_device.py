@@ -121,7 +121,7 @@ RUNS = {
 }
 OFTEN = ("gradients", "default loss of pixels", "fedlaw", "stacked with own loss", "autohas", "soup")
 SINGLE = {"compress_model", "prepare", "describe_model", "record_example", "mean_update", "receive", "block_costs"}
-SINGLE |= {"local_update_bundle"}
+SINGLE |= {"local_update_bundle", "architecture_costs"}
 PREDICT = {"load_predictor", "predict_rows"}  # see test_predict.py
 COLLECTIVE = {"abort", "connect", "export", "join", "load", "measure_link", "reduce", "step", "transfer", "verify"}
 """These need real workers; see test_runs_on_device.py."""
@@ -149,6 +149,7 @@ def test_the_other_operations_give_the_values_of_the_cpu():
         "record_example": {},
         "receive": {},
         "block_costs": {"epoch": 0, "batch_size": 8, "drop_last": False},
+        "architecture_costs": {"models": [{"width": 4}, {"width": 8}], "costs": ["parameters", "flops"]},
         "local_update_bundle": {"each": [{**local, "simulated": {"partition": simulated["partition"], "number": 0}}]},
         "mean_update": {"clients": [0, 1], "first_id": 1, "local": local, "equal": False},
     }.items():
