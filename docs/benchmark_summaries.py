@@ -113,12 +113,14 @@ def _compare_autohas() -> list[str]:
 
 
 def _compare_merging() -> list[str]:
-    def format_range(method: str) -> str:
-        return _format_range("merge_quality_training", "accuracy %", {"case": "one task", "method": method})
+    def format_mean(method: str) -> str:
+        (row,) = _find_rows("merge_quality_trials", {"method": method})
+        return _format_mean(row["by seed"])
 
-    text = "**Merging** four fine-tunes with the default `greedy_soup`: accuracy, %"
-    baseline = f"{format_range('one training, decaying rate')} with one longer fine-tune"
-    return [_format_link(text, "merging", "against-one-training"), format_range("greedy_soup"), baseline]
+    text = "**An ensemble** of a search's twelve fine-tunes of MiniLM's last layer: accuracy, %"
+    ours = f"{format_mean('ensemble')}; {format_mean('distill')} distilled into one model"
+    baselines = f"{format_mean('best trial')} with the best trial; {format_mean('one long fine-tune')} with a long one"
+    return [_format_link(text, "merging", "a-searchs-trials"), ours, baselines]
 
 
 def _find_rows(results: str, fields: Row) -> list[Row]:
