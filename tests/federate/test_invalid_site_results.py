@@ -200,6 +200,7 @@ messages = st.tuples(st.sampled_from(["own", "own", "own", 0, 1, 2**63]), bodies
 @pytest.fixture(scope="module")
 def shared_place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SitePool]:
     place = SitePool(tmp_path_factory.mktemp("sites"))
+    place.history.until(lambda: "south" in place.history.free)
     yield place
     place.close()
 
