@@ -17,6 +17,7 @@ ONE_SLOW_RANK = "one slow rank"
 CHANGING_RANK = ("changes every 2 s", "changes every 4 s", "changes every 30 s")
 FULL_TASK = "Task, `quorum: full`"
 LONG_TRAININGS = ("Fashion-MNIST long", "MNIST-1D long")
+SCALED_TRAININGS = ("ViT, 2,400 steps", "ResNet, 2,400 steps", "ResNet, 12,000 steps")
 LARGE_CHECKPOINTS = {"checkpoint, MB": 200}
 EMPTY_TRIALS = {"trial, s": 0, "trials": 1000}
 LONG_TRIALS = {"trial, s": 10}
@@ -259,6 +260,11 @@ GOALS = (
     Check("search_quality", "The same above a uniformly scaled model at equal cost",
           subtract("accuracy %", "method", "autohas, supernet", "uniformly scaled, trained twice as long",
                    {"model": ("ViT", "ResNet")}), "≥", 0),
+    Check("search_quality", "AutoHAS within one training: points above uniform scaling at equal CPU time",
+          subtract("accuracy %", "method", "autohas", "uniformly scaled", {"training": SCALED_TRAININGS}), "≥", -1),
+    Check("search_quality", "The same for the ResNet at 12,000 steps",
+          subtract("accuracy %", "method", "autohas", "uniformly scaled", {"training": "ResNet, 12,000 steps"}),
+          "≥", 1),
     *(Check("search_quality", f"AutoHAS's default in a space of layer types, {setting}: accuracy, %",
             select("accuracy %", method="autohas, supernet", setting=setting), "≥", before)
       for setting, before in zip(LONG_TRAININGS, (84.9, 96.1), strict=True)),

@@ -103,13 +103,12 @@ def _compare_fedlaw() -> list[str]:
 
 def _compare_autohas() -> list[str]:
     def format_mean(method: str) -> str:
-        rows = _find_rows("search_quality_*", {"method": method})
+        rows = _find_rows("search_quality_equal_time_*", {"method": method, "training": "ResNet, 12,000 steps"})
         return _format_mean([accuracy for row in rows for accuracy in row["by seed"]])
 
-    text = "**AutoHAS** with `retrain`, in 2,400 steps: accuracy of a ViT and a ResNet under a FLOPs limit, %"
-    baseline = f"{format_mean('uniformly scaled, trained twice as long')} with uniform scaling and no search"
-    link = _format_link(text, "search", "autohas-on-transformers-models")
-    return [link, format_mean("autohas, default settings"), baseline]
+    text = "**AutoHAS** within one training of 12,000 steps: accuracy of a ResNet under a FLOPs limit, on MNIST-1D, %"
+    baseline = f"{format_mean('uniformly scaled')} with uniform scaling, for the same CPU time"
+    return [_format_link(text, "search", "autohas-within-one-training"), format_mean("autohas"), baseline]
 
 
 def _compare_merging() -> list[str]:
