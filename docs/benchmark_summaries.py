@@ -107,7 +107,7 @@ def _compare_autohas() -> list[str]:
         return _format_mean([accuracy for row in rows for accuracy in row["by seed"]])
 
     text = "**AutoHAS** within one training of 12,000 steps: accuracy of a ResNet under a FLOPs limit, on MNIST-1D, %"
-    baseline = f"{format_mean('uniformly scaled')} with uniform scaling, for the same CPU time"
+    baseline = f"{format_mean('uniformly scaled')} with uniform scaling, for 1.7 times the steps"
     return [_format_link(text, "search", "autohas-within-one-training"), format_mean("autohas"), baseline]
 
 
