@@ -55,7 +55,7 @@ def specs() -> Iterator[tuple[str, str, str]]:
         for number, block in enumerate(blocks(page)):
             if block.language == "python":
                 python = block.text
-            elif block.language == "yaml" and not re.search("search:(sweep|last)", block.text):  # of the page's own test
+            elif block.language == "yaml" and not re.search("search:(sweep|last)", block.text):  # needs a run
                 yield f"{page.name} block {number}", block.text, python
 
 
