@@ -37,8 +37,8 @@ def _load_file(file: Path) -> Any:
     """Read a configuration with DeepSpeed's own parser, which allows comments, or else as YAML."""
     if file.suffix not in (".yaml", ".yml"):
         text = read_text(file)
-        with suppress(ImportError, ValueError, RecursionError):  # the YAML reader then gives the error and its line
-            import hjson  # a dependency of DeepSpeed
+        with suppress(ValueError, RecursionError):  # the YAML reader then gives the error and its line
+            import hjson
 
             if text.rstrip().endswith("}") and re.search(r"^\s*\{", text, re.MULTILINE):  # else it is indented YAML
                 return hjson.loads(text, object_pairs_hook=dict)

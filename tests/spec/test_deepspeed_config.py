@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+import hjson
 import pytest
 
 from ripieno.orchestrator.runs.preflight import check
@@ -105,6 +106,5 @@ def test_keys_that_would_fail_or_be_ignored_are_rejected_by_name(config: Any, ke
     ],
 )
 def test_a_file_is_read_as_deepspeed_reads_it(tmp_path: Path, text: str) -> None:
-    hjson = pytest.importorskip("hjson")
     (file := tmp_path / "ds.json").write_text(text)
     assert check_statically(make_spec(str(file))).train.trainer.deepspeed.config == hjson.loads(text)
