@@ -80,7 +80,6 @@ def write_results(finished: FinishedRun) -> Results:
     write_durably(folder / "merge.json", [json.dumps(manifest, indent=1).encode()])
     lineage = find_source_lineage(finished)
     printed = _summarize(rows, strategy, selection, flips)
-    assert source is not None
     warnings = _warn_of_worse_result(chosen, source, selection)
     return Results(tags=lineage.tags, rows=printed, parents=lineage.parents, warnings=warnings)
 

@@ -168,10 +168,11 @@ def _copy_json(file: Path, target: Path) -> None:
         content = json.loads(file.read_bytes())
     except (OSError, ValueError):
         content = None
-    if content is None or _redact_keeping_trials(content) == content:
+    redacted = _redact_keeping_trials(content)
+    if redacted == content:
         _copy_text(file, target)
     else:
-        target.write_text(json.dumps(_redact_keeping_trials(content), indent=2), encoding="utf-8")
+        target.write_text(json.dumps(redacted, indent=2), encoding="utf-8")
 
 
 def _copy_text(file: Path, target: Path) -> None:

@@ -30,7 +30,7 @@ MAX_HELPER_RATIO = 1.5
 
 
 class PartProgress(NamedTuple):
-    """How far a member is with its part of a step.
+    """A member's progress in its part of a step.
 
     Attributes:
         costs: Those of its batches, in the order in which it runs them.

@@ -94,7 +94,7 @@ def _slice_state(
 def _require_shareable(model: FlatModel, pretrained: Tensors) -> None:
     """Reject a frozen parameter or a buffer that differs from a new model's, since each architecture builds its own.
 
-    BatchNorm's statistics are exempt where training estimates them anew.
+    BatchNorm's statistics are exempt where training recomputes them.
     """
     new, given = (model.layout.to_untied_state(weights) for weights in (model.weights(), pretrained))
     modules = model.module.train().named_modules()
