@@ -56,7 +56,9 @@ def format_task(spec: Mapping[str, Any]) -> str:
         return re.sub(r"[^\w ./+-]", "?", f"flower {flower.get('project', '.')}")
     if not (command := spec.get("command") or search.get("command")):
         return str(spec.get("task", "?"))
-    program, *rest = map(str, command["args"] if isinstance(command, Mapping) else command)
+    arguments = [*map(str, command["args"] if isinstance(command, Mapping) else command)]
+    is_line = isinstance(command, Mapping) and (command.get("ray") or {}).get("shell")
+    program, *rest = " ".join(arguments).split() if is_line else arguments
     words = [program, *[word for word in rest if re.fullmatch(r"[\w./-]+\.[a-z]+", word)][:1]]
     return re.sub(r"[^\w .+-]", "?", " ".join(word.rpartition("/")[2][:40] for word in words))
 

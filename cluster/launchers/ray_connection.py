@@ -147,22 +147,31 @@ def _start_bare_node(actors: int, options: Mapping[str, Any], *, runs_user_tasks
 
 
 @contextmanager
-def _make_private_folder() -> Iterator[str]:
-    """Yield a temporary folder for a private instance, and bind Ray to loopback.
+def make_ray_folder() -> Iterator[Path]:
+    """Yield a private temporary folder whose subfolder `r` has a path that is short enough for Ray's sockets.
 
-    Ray makes its folder world-accessible, so the parent is private. Folders left by killed engines are removed.
+    Ray makes that subfolder world-accessible. Folders left by killed processes are removed.
     """
     parent = Path(gettempdir() if len(gettempdir()) <= LONGEST_PARENT else "/tmp")
     with suppress(OSError):  # a process of a killed engine may still be writing
         reap(parent, PREFIX)
     folder = SharedFolder(parent / f"{PREFIX}{secrets.token_hex(4)}", create=True)
     try:
-        reload_ray_settings(loopback=True)
-        yield str(folder.path / "r")
+        yield folder.path
     finally:
-        reload_ray_settings()
         with suppress(OSError):
             folder.close()
+
+
+@contextmanager
+def _make_private_folder() -> Iterator[str]:
+    """Yield a temporary folder for a private instance, and bind Ray to loopback."""
+    with make_ray_folder() as folder:
+        try:
+            reload_ray_settings(loopback=True)
+            yield str(folder / "r")
+        finally:
+            reload_ray_settings()
 
 
 def _filter_sigterm_warning(record: logging.LogRecord) -> bool:

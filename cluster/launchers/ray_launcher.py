@@ -294,7 +294,8 @@ class RayLauncher:
     def _run(self, allocation: Allocation) -> Any:
         """Start a member. Return the call that first checks its connection to the engine, or None."""
         member, path, id_ = allocation.member, list(sys.path), token_hex(8)
-        if hides_unreserved_gpus() and not member.needs.gpu and not member.borrows:
+        has_no_gpus = not (member.needs.gpu or member.borrows)
+        if hides_unreserved_gpus() and has_no_gpus and not NO_GPUS.items() <= member.environment.items():
             member = replace(member, environment={**member.environment, **NO_GPUS})
             self._unreported.add(id_)
         shared = (self._address is None or _uses_local_controller()) and can_share_actor(allocation)

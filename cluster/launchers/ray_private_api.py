@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence, Set
@@ -11,7 +12,7 @@ from typing import Any, Literal
 
 import grpc
 import ray
-from ray._private import ray_constants
+from ray._private import ray_constants, services
 from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
 from ray._private.grpc_utils import init_grpc_channel
 from ray._private.services import canonicalize_bootstrap_address
@@ -24,12 +25,15 @@ from ray.core.generated import (
 )
 from ray.exceptions import AuthenticationError
 
+from ripieno.cluster.launchers.cluster_load import ClusterLoad, NodeLoad, Pending
 from ripieno.cluster.launchers.cluster_state import PLANNED_DEATHS, ClusterState, NodeState, parse_resources
 from ripieno.cluster.launchers.errors import NoCluster, TokenRefused
 from ripieno.cluster.launchers.ray_queries import REQUEST_TIMEOUT_S, require_listener
 
 _GROUP_RESOURCE = re.compile(r"(CPU|GPU|memory)_group_([0-9a-f]+)")
 """A node's resource that stands for what one placement group has reserved there."""
+
+_FOLDER_VARIABLE = "RIPIENO_RAY_FOLDER"
 
 _group_names: dict[str, str] = {}  # of the placement groups in the last reply, by ID
 _node_names: dict[bytes, tuple[str, str, int, int]] = {}  # name, host name, port and start time, by ID
@@ -187,6 +191,70 @@ def _describe_node(
         started_ms,
         node.node_id.hex(),
     )
+
+
+def read_load(address: str) -> ClusterLoad:
+    """Return what Ray's autoscaler reads. Raises NoCluster or TokenRefused."""
+    with open_head_channel(address) as channel:
+        service = autoscaler_pb2_grpc.AutoscalerStateServiceStub(channel)
+        status = service.GetClusterStatus(autoscaler_pb2.GetClusterStatusRequest(), timeout=REQUEST_TIMEOUT_S)
+    state = status.cluster_resource_state
+    nodes = [
+        NodeLoad(
+            node.node_id.hex(),
+            dict(node.total_resources),
+            dict(node.available_resources),
+            dict(node.labels),
+            node.idle_duration_ms / 1000 if node.status == autoscaler_pb2.IDLE else 0.0,
+        )
+        for node in state.node_states
+        if node.status in (autoscaler_pb2.RUNNING, autoscaler_pb2.IDLE)
+    ]
+    groups = [
+        _describe_pending(gang.requests or gang.bundle_selectors[0].resource_requests, 1, _read_strategy(gang))
+        for gang in state.pending_gang_resource_requests
+        if gang.requests or gang.bundle_selectors
+    ]
+    single = [_describe_pending([each.request], each.count) for each in state.pending_resource_requests]
+    requested = (each for size in state.cluster_resource_constraints for each in size.resource_requests)
+    return ClusterLoad(nodes, groups + single, [_describe_pending([each.request], each.count) for each in requested])
+
+
+def _read_strategy(gang: Any) -> str:
+    """Return the strategy from a placement group's details, which are ID:STRATEGY|STATE."""
+    return str(gang.details).partition(":")[2].partition("|")[0] or "PACK"
+
+
+def _describe_pending(requests: Sequence[Any], number: int, strategy: str = "") -> Pending:
+    selectors = (selector for request in requests for selector in request.label_selectors)
+    names = {constraint.label_key for selector in selectors for constraint in selector.label_constraints}
+    return Pending([dict(request.resources_bundle) for request in requests], number, strategy, sorted(names))
+
+
+def drain_idle_node(address: str, node_id: str) -> bool:
+    """Ask a node to shut down, which it refuses unless it is idle. Raises NoCluster or TokenRefused."""
+    reason = autoscaler_pb2.DRAIN_NODE_REASON_IDLE_TERMINATION
+    request = autoscaler_pb2.DrainNodeRequest(node_id=bytes.fromhex(node_id), reason=reason, reason_message="idle")
+    with open_head_channel(address) as channel:
+        service = autoscaler_pb2_grpc.AutoscalerStateServiceStub(channel)
+        return bool(service.DrainNode(request, timeout=REQUEST_TIMEOUT_S).is_accepted)
+
+
+def run_joining_node(options: Sequence[str], folder: str, *, loopback: bool) -> None:
+    """Run `ray start` for a further node. By itself, it joins no head on loopback, and may ignore its folder."""
+    from ray.scripts.scripts import start
+
+    if loopback:
+        ray_constants.ENABLE_RAY_CLUSTER = True  # only here; the node's other processes read the environment
+        services.resolve_ip_for_localhost = lambda host: host
+    os.environ.update({ray_constants.RAY_START_HOOK: f"{__name__}._set_folder", _FOLDER_VARIABLE: folder})
+    start.main(list(options))
+
+
+def _set_folder(parameters: Any, is_head: bool) -> None:
+    """Give a node its own folder. In a shared one, it would unpack a job's working directory over the one in use."""
+    del os.environ[ray_constants.RAY_START_HOOK]
+    parameters.temp_dir = os.environ.pop(_FOLDER_VARIABLE)
 
 
 def list_draining_nodes(address: str) -> Set[str]:

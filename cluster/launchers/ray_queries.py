@@ -9,7 +9,8 @@ from __future__ import annotations
 import os
 import signal
 import socket
-from collections.abc import Callable, Iterator, Mapping, Set
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from functools import cache, wraps
 from importlib import import_module
@@ -22,6 +23,7 @@ import ray
 import structlog
 from packaging.version import Version
 
+from ripieno.cluster.launchers.cluster_load import ClusterLoad, NodeLoad
 from ripieno.cluster.launchers.cluster_state import PLANNED_DEATHS, ClusterState, NodeState, parse_resources
 from ripieno.cluster.launchers.errors import NoCluster, VersionUnsupported
 from ripieno.cluster.launchers.launcher_interface import ResourceRequest
@@ -109,6 +111,25 @@ def _describe_node(node: Mapping[str, Any]) -> NodeState:
     name = hostname if node["NodeName"] in ("", address) else node["NodeName"]
     total = parse_resources(node["Resources"], node["Labels"])
     return NodeState(address, total, name=name, hostname=hostname, port=node["NodeManagerPort"], id=node["NodeID"])
+
+
+@_prefer_private_api
+def read_load(address: str) -> ClusterLoad:
+    """Return a cluster's nodes, and what is known to wait for resources. Raises ClusterError."""
+    nodes = read_cluster(address).nodes
+    return ClusterLoad([NodeLoad(node.id, node.total.bundle, {}, node.total.labels) for node in nodes])
+
+
+@_prefer_private_api
+def drain_idle_node(address: str, node_id: str) -> bool:
+    """Take a node out of service if it runs nothing and stores no object, and return whether that happened."""
+    return False
+
+
+@_prefer_private_api
+def run_joining_node(options: Sequence[str], folder: str, *, loopback: bool) -> None:
+    """Turn this process into `ray start` for a further node, with its files in `folder`."""
+    os.execv(sys.executable, [sys.executable, "-m", "ray.scripts.scripts", "start", f"--temp-dir={folder}", *options])
 
 
 def list_nodes(address: str) -> list[ResourceRequest]:

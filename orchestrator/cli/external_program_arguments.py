@@ -52,6 +52,15 @@ NoRankVariables = Annotated[
         help="Run a single process without RANK and WORLD_SIZE, such as a script that starts its own processes.",
     ),
 ]
+Ray = Annotated[
+    bool,
+    typer.Option(
+        "--ray",
+        rich_help_panel=PANEL,
+        help="Run the command once, as a Ray job on a Ray cluster of its own. That cluster grows with the job's demand "
+        "for the resources that --gpus and --cpus do not set.",
+    ),
+]
 
 
 class TrailingCommand(PlainSwitchCommand):
@@ -82,6 +91,8 @@ def make_command_overrides(
     processes: int | None,
     retries: int | None,
     no_rank_variables: bool = False,
+    *,
+    is_ray_job: bool = False,
 ) -> list[str]:
     """Return the overrides for the command after `--`, if there is one. Raises typer.BadParameter."""
     switches = ["command.rank_variables=false"] if no_rank_variables else []
@@ -96,6 +107,8 @@ def make_command_overrides(
                 f"--nodes, --gpus, --cpus, --nproc-per-node and --retries need a command after --, such as: {example}. "
                 "To change a spec, use --set."
             )
+        if is_ray_job:
+            raise typer.BadParameter("--ray needs a command after --. In a spec, write `ray: {}` under `command`.")
         return switches
     if spec is not None and nodes is None and (gpus, cpus) != (None, None):
         raise typer.BadParameter(
@@ -109,9 +122,10 @@ def make_command_overrides(
             f"--gpus {gpus:g} is the total over all nodes, and cannot be split into whole GPUs. "
             f"Use a multiple of the number of nodes, {nodes or 1}."
         )
-    default_cpus = processes or max(1, int(node_gpus or 0)) if spec is None else None
+    default_cpus = processes or max(1, int(node_gpus or 0)) if spec is None and not is_ray_job else None
     values = {
         "command.args": words,
+        "command.ray.shell": False if is_ray_job else None,  # any key creates the section, and keeps a spec's others
         "command.workers": nodes,
         "command.processes": processes,
         "command.retries": retries,

@@ -22,6 +22,7 @@ from ripieno.orchestrator.cli.external_program_arguments import (
     Nodes,
     NoRankVariables,
     Processes,
+    Ray,
     Retries,
     make_command_overrides,
 )
@@ -97,6 +98,7 @@ def submit(
     processes: Processes = None,
     retries: Retries = None,
     no_rank_variables: NoRankVariables = False,
+    ray: Ray = False,
     no_local_checks: Annotated[
         bool,
         typer.Option(
@@ -117,7 +119,7 @@ def submit(
         )
     overrides = [
         *make_command_overrides(
-            context, next(iter(files), None), nodes, gpus, cpus, processes, retries, no_rank_variables
+            context, next(iter(files), None), nodes, gpus, cpus, processes, retries, no_rank_variables, is_ray_job=ray
         ),
         *([] if priority is None else [f"schedule.priority={priority}"]),
         *(["schedule.requeue=false"] if no_requeue else []),

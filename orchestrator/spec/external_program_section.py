@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import PurePath
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Literal
 
-from pydantic import Field, GetJsonSchemaHandler, model_validator
+from pydantic import Field, GetJsonSchemaHandler, JsonValue, model_validator
 from pydantic_core import CoreSchema
 
-from ripieno.orchestrator.spec.shared_sections import PerWorker, VerbSection, Workers
+from ripieno.orchestrator.spec.shared_sections import PerWorker, Section, VerbSection, Workers
 
 LAUNCHERS = {
     "torchrun": True,
@@ -30,6 +30,45 @@ def find_launcher(args: Sequence[str]) -> str:
     if words[0].startswith("python") and "-m" in args[1:3]:
         words = args[args.index("-m") + 1 :][:1]
     return next((word for word in words if word in LAUNCHERS), "")
+
+
+def list_uploaded_packages(runtime_env: Mapping[str, Any]) -> list[str]:
+    """Return the file names of the packages that Ray's client has uploaded for a runtime environment."""
+    modules = runtime_env.get("py_modules")
+    uris = [runtime_env.get("working_dir"), *(modules if isinstance(modules, list) else ())]
+    return [uri.removeprefix("gcs://") for uri in uris if isinstance(uri, str) and uri.startswith("gcs://")]
+
+
+class RayJob(Section):
+    """A command that runs once, as the entry point of a Ray job on a Ray cluster of its own."""
+
+    grows: list[Literal["cpu", "gpu"]] | None = Field(
+        default=None,
+        description="the resources for which the controller adds nodes when the job's tasks, actors or placement "
+        "groups wait. Default: those that resources.per_worker does not set",
+    )
+    idle_s: float | None = Field(
+        default=30.0,
+        ge=1,
+        le=1e9,
+        description="seconds after which an added node that runs nothing and stores no object goes back. With null, it "
+        "stays until the job ends",
+    )
+    runtime_env: dict[str, JsonValue] = Field(default={}, description="Ray's runtime environment of the job")
+    metadata: dict[str, str] = Field(default={}, description="Ray's metadata of the job")
+    submission_id: str | None = Field(
+        default=None, min_length=1, max_length=200, description="Ray's ID of the job. Default: the run's name"
+    )
+    shell: bool = Field(
+        default=False,
+        description="join command.args with spaces and give them to a shell, without replacing any placeholder",
+    )
+    entrypoint_num_cpus: float = Field(default=0.0, ge=0, le=10000, description="CPUs that the entry point reserves")
+    entrypoint_num_gpus: float = Field(default=0.0, ge=0, le=1024, description="GPUs that the entry point reserves")
+    entrypoint_memory: int = Field(default=0, ge=0, le=10**15, description="bytes that the entry point reserves")
+    joins: str | None = Field(
+        default=None, description="set by the controller in a run that adds nodes: the run of their Ray job"
+    )
 
 
 class Command(VerbSection):
@@ -108,6 +147,11 @@ class Command(VerbSection):
         description="set RANK, WORLD_SIZE and the other variables of torchrun. With false, a single process runs as it "
         "would in a shell",
     )
+    ray: RayJob | None = Field(
+        default=None,
+        description="start a Ray cluster on the command's nodes, and run the program once as a job on it. `ray: {}` "
+        "uses the defaults",
+    )
 
     # These keys of other verbs describe a Task's model, so a command rejects them.
     min_workers: ClassVar[None] = None  # type: ignore[misc]
@@ -136,8 +180,8 @@ class Command(VerbSection):
     @property
     def launcher(self) -> str:
         """The key of `LAUNCHERS` that the command starts, or ""."""
-        return find_launcher(self.args)
+        return "" if self.ray else find_launcher(self.args)
 
     def count_ranks(self, node: PerWorker) -> int:
         """Return the number of ranks on each node, whether Ripieno or a launcher starts them."""
-        return self.processes or max(1, int(node.gpu))
+        return 1 if self.ray else self.processes or max(1, int(node.gpu))

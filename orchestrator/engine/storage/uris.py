@@ -31,6 +31,8 @@ def redact_spec(value: Json, name: str = "") -> Json:
     Args:
         name: The key or option that the value belongs to.
     """
+    if isinstance(value, Mapping) and name == "env_vars":  # a Ray job has no other place for its secrets
+        return dict.fromkeys(value, HIDDEN)
     if isinstance(value, Mapping):
         return {key: redact_spec(inner, str(key)) for key, inner in value.items() if key != "inherited_trials"}
     if isinstance(value, list | tuple):

@@ -12,6 +12,7 @@ from shutil import rmtree
 import msgspec
 import structlog
 
+from ripieno.cluster.gpu_visibility import NO_GPUS
 from ripieno.cluster.launchers import Member
 from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.orchestrator.engine.core.messages import WORKER
@@ -33,6 +34,8 @@ from ripieno.orchestrator.scripts.launch.environment import (
     locate_checkpoints,
 )
 from ripieno.orchestrator.scripts.launch.external_program_worker import ENTRY
+from ripieno.orchestrator.scripts.launch.ray_job_settings import RayJobSettings
+from ripieno.orchestrator.scripts.ray_jobs.job_report import load_own_report
 from ripieno.orchestrator.search.trial_workers import describe_trial_workers
 from ripieno.orchestrator.spec import Spec
 
@@ -77,6 +80,18 @@ def describe_command_members(
         variables={**parents, **make_script_variables(started.parent or started.run)},
         autosave=autosave if command.autosave and not command.resumes else None,
     )
+    if command.ray is not None:
+        job = RayJobSettings(
+            options=command.ray.model_dump(),
+            cpus=spec.resources.per_worker.cpu,
+            gpus=spec.resources.per_worker.gpu,
+            memory_gb=spec.resources.per_worker.memory_gb,
+            silence_s=command.silence_s,
+            own_variables=[*spec.environment.variables, *spec.environment.secrets],
+            head=load_own_report(command.ray.joins).head if command.ray.joins else None,
+        )
+        settings = msgspec.structs.replace(settings, ray=job, rank_variables=False, variables=parents, autosave=None)
+    may_get_gpus_later = command.ray and command.ray.grows and not spec.resources.per_worker.gpu
     nodes = [msgspec.structs.replace(settings, name=f"{WORKER}-{number}") for number in range(settings.nodes)]
     return [
         Member(
@@ -84,6 +99,7 @@ def describe_command_members(
             ENTRY,
             msgspec.json.encode(node).decode(),
             get_worker_resources(spec),
+            NO_GPUS if may_get_gpus_later else {},  # which the launcher would otherwise set with a warning
             needed=number < command.initial_worker_count,
             evictable=True,
         )

@@ -50,7 +50,8 @@ def plan_run(spec: Spec, address: str | None, cluster: Prestart | None = None) -
 def _make_plan(spec: Spec, address: str | None, cluster: Prestart | None) -> Plan:
     if spec.of_files:
         return _plan_file_merge(spec)
-    if spec.command and address is None and not shutil.which(program := spec.command.args[0], path=build_search_path()):
+    program = spec.command.args[0] if spec.command and spec.command.ray is None else ""  # a job may install its own
+    if program and address is None and not shutil.which(program, path=build_search_path()):
         raise NoPlace(
             f"command.args: {program!r} is not an executable program on this machine. Check its name and PATH."
         )

@@ -21,6 +21,7 @@ from ripieno.orchestrator.engine.storage.stdout_log_files import FIRST, OutputLo
 from ripieno.orchestrator.engine.storage.user_logged_data import UserLog
 from ripieno.orchestrator.runs.terminal.worker_output_filter import ENGINE_LOG, TERMINAL, OutputEcho
 from ripieno.orchestrator.runtime.workers.output_capture import offer_output_environment
+from ripieno.orchestrator.scripts.ray_jobs.job_report import REPORT_FIELD, save_own_report
 from ripieno.orchestrator.search.trials.checkpoint_transfer import CheckpointServer
 
 TICK_S = 1.0
@@ -35,6 +36,7 @@ class RunOutput:
 
     def __init__(self, files: RunFolder, checkpoints: CheckpointServer | None = None) -> None:
         self._checkpoints = checkpoints or CheckpointServer(files.values)
+        self._run = files.run
         self._log, self._user_log = OutputLog(files.path), UserLog(files.path)
         self._echo = OutputEcho(ENGINE_LOG if ENGINE_VARIABLE in os.environ else TERMINAL, str(files.path / FIRST))
         self._servers: dict[str, OutputServer] = {}
@@ -72,7 +74,11 @@ class RunOutput:
 
     def add_record(self, source: str, record: bytes, file: IO[bytes] | None) -> None:
         try:
-            self._user_log.add(source, json.loads(record), file)
+            content = json.loads(record)
+            if REPORT_FIELD in content:
+                save_own_report(self._run, content[REPORT_FIELD])
+            else:
+                self._user_log.add(source, content, file)
         except (OSError, ValueError) as error:
             self.add_lines(source, [sanitize_text(f"[a logged item could not be stored: {error}]")])
 

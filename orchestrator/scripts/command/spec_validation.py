@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from functools import reduce
 
 from ripieno.orchestrator.spec import SECTIONS, Spec
-from ripieno.orchestrator.spec.external_program_section import LAUNCHERS
+from ripieno.orchestrator.spec.external_program_section import LAUNCHERS, Command
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
 
 ARGS: Keys = ("command", "args")
@@ -63,7 +63,9 @@ def validate_command(spec: Spec) -> Iterator[Violation]:
     if command.launcher and command.min_worker_count < command.max_worker_count:
         why = f"is a range, but {command.launcher} needs all nodes at its start. Start the script with python instead."
         yield reject(("command", "workers"), why)
-    if (
+    if command.ray is not None:
+        yield from _validate_ray_job(spec, command)
+    elif (
         not command.rank_variables
         and (ranks := command.max_worker_count * command.count_ranks(spec.resources.per_worker)) > 1
     ):
@@ -82,3 +84,16 @@ def validate_command(spec: Spec) -> Iterator[Violation]:
                     "tracking.experiment, or set tracking.enabled to false."
                 )
                 yield reject(("environment", key), why)
+
+
+def _validate_ray_job(spec: Spec, command: Command) -> Iterator[Violation]:
+    ray_key = ("command", "ray")
+    for key in ("processes", "autosave_s"):
+        if getattr(command, key) is not None:
+            yield reject(("command", key), "does not apply to a Ray job, which starts once. Remove it.", ray_key)
+    if command.min_worker_count < command.max_worker_count:
+        why = "is a range, but a Ray job starts on a fixed number of nodes. Give one number, and let the job grow."
+        yield reject(("command", "workers"), why, ray_key)
+    if (gpus := spec.resources.per_worker.gpu) % 1:
+        why = f"is {gpus:g}, but a Ray node has whole GPUs. Give it one; the job's tasks can still share that."
+        yield reject(("resources", "per_worker", "gpu"), why, ray_key)

@@ -33,6 +33,10 @@ HOW_TO_RESUME = (
     "Ripieno's training classes do so by themselves. Let another script load its latest checkpoint from "
     "{checkpoint_dir}. Then pass --resumes if it saves on SIGTERM, or let it touch $RIPIENO_SAVED_FILE after each save"
 )
+HOW_TO_RESUME_A_JOB = (
+    "Let the job keep its checkpoints in $RIPIENO_CHECKPOINT_URI, for example as Ray Train's storage_path, so that its "
+    "next start continues from them"
+)
 
 
 def _get_section(spec: Spec) -> Command:
@@ -88,7 +92,7 @@ def _build_profile(spec: Spec) -> RunProfile:
         is_resume_certain=False,
         make_meter=partial(UnsavedCommand, saves_on_stop=command.resumes),
         loses="only the time to start again" if command.resumes else "all its work, unless it reports checkpoints",
-        remedy="" if command.resumes else HOW_TO_RESUME,
+        remedy="" if command.resumes else HOW_TO_RESUME_A_JOB if command.ray else HOW_TO_RESUME,
     )
 
 

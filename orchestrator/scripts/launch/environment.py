@@ -23,6 +23,7 @@ from ripieno.orchestrator.engine.storage.run_folder import AUTOSAVE_PART, RunFol
 from ripieno.orchestrator.runtime.user_code import import_path
 from ripieno.orchestrator.scripts.launch.arguments import build_arguments
 from ripieno.orchestrator.scripts.launch.autosave_channel import AUTOSAVE, AutosaveSettings
+from ripieno.orchestrator.scripts.launch.ray_job_settings import RayJobSettings
 from ripieno.orchestrator.scripts.launch.script_hooks import HOOKS
 
 ENGINE_FILE, PROCESS_TOKEN = "RIPIENO_ENGINE_FILE", "RIPIENO_PROCESS"
@@ -69,6 +70,7 @@ class CommandSettings(msgspec.Struct, frozen=True):
         config, parameters, argument_style: For a trial; see `build_arguments`.
         variables: A trial's own variables, or a command's credential and its parents' folders.
         is_elastic: Fewer than `nodes` may run. MASTER_ADDR is then unset, so that PyTorch fails instead of waiting.
+        ray: Each node runs Ray instead, and `args` is the entry point of its job.
     """
 
     endpoint: SessionCredentials
@@ -91,6 +93,7 @@ class CommandSettings(msgspec.Struct, frozen=True):
     variables: Mapping[str, str] = {}
     is_elastic: bool = False
     autosave: AutosaveSettings | None = None
+    ray: RayJobSettings | None = None
 
 
 def locate_checkpoints(storage: str | None, files: RunFolder) -> str:

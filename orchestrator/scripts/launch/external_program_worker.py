@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import socket
 import sys
@@ -17,6 +18,7 @@ from typing import Any
 
 import msgspec
 
+from ripieno.cluster.runtime_environment import NODE_ID_VARIABLE, SCRIPT_VARIABLE
 from ripieno.cluster.scratch_folders import make_scratch_folder
 from ripieno.cluster.subprocess_supervision import SupervisedCommand
 from ripieno.cluster.worker_connections import WorkerSession
@@ -161,8 +163,10 @@ class _Node:
             file = folder / "engine"  # not a variable, because scripts log their environment
             file.touch(0o600)
             file.write_bytes(msgspec.json.encode((self._settings.endpoint, labels)))
-            hooks = json.dumps({"stacks": {"folder": gettempdir()}})
-            variables = {ENGINE_FILE: str(file), SAVED_FILE: str(self._saved_file), HOOKS: hooks}
+            hooks: dict[str, object] = {"stacks": {"folder": gettempdir()}}
+            if SCRIPT_VARIABLE in settings.variables and NODE_ID_VARIABLE in os.environ:
+                hooks["ray"] = {"shared_node": os.environ[NODE_ID_VARIABLE]}
+            variables = {ENGINE_FILE: str(file), SAVED_FILE: str(self._saved_file), HOOKS: json.dumps(hooks)}
             return NodeProcesses(
                 msgspec.structs.replace(settings, variables={**settings.variables, **variables}),
                 start,

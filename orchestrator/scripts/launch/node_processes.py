@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import errno
+import hmac
+import os
 import re
 import signal
 import socket
@@ -21,6 +23,8 @@ from typing import Any, TypeAlias
 import msgspec
 
 from ripieno.cluster.device_errors import classify_device_error
+from ripieno.cluster.log_streaming import OUTPUT_ENV
+from ripieno.cluster.scratch_folders import make_scratch_folder
 from ripieno.cluster.subprocess_supervision import CommandExit, SupervisedCommand
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.engine.core.messages import GRACE, KILLED, Cause, Failure
@@ -34,6 +38,7 @@ from ripieno.orchestrator.scripts.launch.environment import (
     build_environments,
     expand_arguments,
 )
+from ripieno.orchestrator.scripts.launch.ray_job_settings import HeadAccess, RayNode, write_node_command
 from ripieno.orchestrator.scripts.launch.replacements import has_trained
 from ripieno.orchestrator.scripts.launch.script_hooks import add_script_hooks
 from ripieno.orchestrator.train.strategy.script_messages import GIVEN_UP, JOINS, name_rank
@@ -207,6 +212,8 @@ class NodeProcesses:
 
     def _describe_exit(self, rank: int, found: CommandExit) -> End:
         single = self.settings.nodes * self.settings.ranks == 1
+        if self.settings.ray is not None and not single:  # the head prints the errors of all nodes' GPUs
+            found, single = found._replace(device_error=""), rank == 0
         message = f"{'the command' if single else f'rank {rank} on {socket.gethostname()}'} {found.describe()}"
         code = found.code if found.code > 0 else SIGNALED - found.code
         if found.device_error:
@@ -231,6 +238,9 @@ class _RankStarts:
 
     def __init__(self, node: NodeProcesses, settings: CommandSettings, stack: ExitStack) -> None:
         self.arguments = expand_arguments(settings)
+        if settings.ray is not None:
+            ray_node = _describe_ray_node(settings, node.start, node.address)
+            self.arguments = write_node_command(ray_node, stack.enter_context(make_scratch_folder()))
         self.tokens: dict[int, str] = {}
         self.given_up: list[int] = []
         self._node = node
@@ -296,6 +306,24 @@ class _RankStarts:
         on_line = partial(node.on_line, rank)
         command = SupervisedCommand(self.arguments, env=variables, grace_s=node.start[GRACE], on_line=on_line)
         node.running[rank] = self._stack.enter_context(command)
+
+
+def _describe_ray_node(settings: CommandSettings, start: Mapping[str, Any], address: str) -> RayNode:
+    assert settings.ray is not None
+    job = settings.ray
+    token = hmac.digest(settings.endpoint.secret.encode(), f"Ray job {start['start']}".encode(), "sha256").hex()
+    own_head = HeadAccess(f"{start['address']}:{start['port']}", token)
+    return RayNode(
+        job=job,
+        run=settings.endpoint.run,
+        arguments=settings.args if job.options["shell"] else expand_arguments(settings),
+        number=start["node"],
+        count=settings.nodes,
+        address=address,
+        head=own_head if job.options["joins"] is None else job.head,
+        grace_s=start[GRACE],
+        output=os.environ.get(OUTPUT_ENV, ""),
+    )
 
 
 def _may_be_consequence(end: End | None) -> bool:

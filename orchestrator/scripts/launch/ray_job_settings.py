@@ -1,0 +1,85 @@
+"""The settings with which the launcher of commands starts one node of a Ray job; see `scripts.ray_jobs`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+PROGRAM = (
+    "import sys; sys.path.append(sys.argv[1]); "  # a node may have Ripieno only from the run's upload
+    "from ripieno.orchestrator.scripts.ray_jobs.node_program import main; main(*sys.argv[2:])"
+)
+
+
+class HeadAccess(msgspec.Struct, frozen=True):
+    """What a node needs to join a job's cluster: the head's host:port, its token, and the job's own variables."""
+
+    address: str
+    token: str
+    variables: Mapping[str, str] = {}
+
+
+class RayJobSettings(msgspec.Struct, frozen=True):
+    """A job as its engine describes it.
+
+    Attributes:
+        options: The spec's `command.ray`.
+        cpus, gpus, memory_gb: The allocation of each node.
+        own_variables: The names of the variables that the spec's `environment` sets.
+        head: In a run that adds nodes, the head of their job, or None if that is not up.
+    """
+
+    options: Mapping[str, Any]
+    cpus: float
+    gpus: float
+    memory_gb: float
+    silence_s: float | None
+    own_variables: Sequence[str] = ()
+    head: HeadAccess | None = None
+
+
+class RayNode(msgspec.Struct, frozen=True):
+    """One start of a job on one node.
+
+    Attributes:
+        arguments: The command, with values for its placeholders.
+        number, count: The position of this node, and the nodes of its run.
+        address: This node's.
+        head: None if there is no cluster to join.
+        output: The engine's address for output, at which it also takes the job's reports.
+    """
+
+    job: RayJobSettings
+    run: str
+    arguments: Sequence[str]
+    number: int
+    count: int
+    address: str
+    head: HeadAccess | None
+    grace_s: float
+    output: str
+
+    @property
+    def is_added(self) -> bool:
+        return self.job.options["joins"] is not None
+
+    @property
+    def is_head(self) -> bool:
+        return self.number == 0 and not self.is_added
+
+
+def write_node_command(node: RayNode, folder: Path) -> list[str]:
+    """Write a node's settings to a private folder, and return the command that runs the node."""
+    file = folder / "ray-node.json"
+    file.touch(0o600)
+    file.write_bytes(msgspec.json.encode(node))
+    return make_node_command("run", str(file))
+
+
+def make_node_command(*arguments: str) -> list[str]:
+    root = Path(sys.modules["ripieno"].__path__[0]).parent
+    return [sys.executable, "-P", "-c", PROGRAM, str(root), *arguments]

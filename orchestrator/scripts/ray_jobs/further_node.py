@@ -1,0 +1,88 @@
+"""A node of a Ray job other than its head. It stays until the head is gone or, if it was added, until it is idle."""
+
+from __future__ import annotations
+
+import socket
+import time
+from contextlib import suppress
+from math import inf
+from pathlib import Path
+from threading import Event
+
+from ripieno.cluster.launchers import ClusterError
+from ripieno.cluster.launchers.ray_queries import drain_idle_node, read_load
+from ripieno.orchestrator.scripts.launch.ray_job_settings import HeadAccess, RayNode
+from ripieno.orchestrator.scripts.ray_jobs.pending_demand import is_dispensable
+from ripieno.orchestrator.scripts.ray_jobs.ray_start import NODE_LABEL, RayFailed, RayProcess, Stopped, start_ray
+
+POLL_S = 1.0
+CONNECT_S = 5.0
+LOST_S = 60.0
+"""Time after which a head that neither accepts nor refuses connections counts as gone, as it does in Ray."""
+
+HEAD_START_S = 280.0
+LEAVE_S = 2.0  # of the grace period
+
+
+class _HeadWatch:
+    """Tells whether a head still exists."""
+
+    def __init__(self, head: HeadAccess) -> None:
+        self._host, _, self._port = head.address.rpartition(":")
+        self._seen_s = time.monotonic()
+
+    def is_gone(self) -> bool:
+        try:
+            socket.create_connection((self._host, int(self._port)), CONNECT_S).close()
+        except ConnectionRefusedError:
+            return True
+        except OSError:
+            return time.monotonic() > self._seen_s + LOST_S
+        self._seen_s = time.monotonic()
+        return False
+
+
+def run_further_node(node: RayNode, head: HeadAccess, folder: Path, stop: Event) -> None:
+    """Join the cluster, and return when the job no longer needs this node. Raises Stopped or RayFailed."""
+    watch = _HeadWatch(head)
+    if not node.is_added:
+        _await_head(head, stop)
+    try:
+        with start_ray(node, head, folder, lambda: stop.is_set() or watch.is_gone()) as process:
+            _serve(node, head, process, watch, stop)
+    except (Stopped, RayFailed):
+        if stop.is_set() or not watch.is_gone():
+            raise
+
+
+def _await_head(head: HeadAccess, stop: Event) -> None:
+    """Wait until the head has joined its own cluster. It may need several attempts, each of which resets that."""
+    last_s = time.monotonic() + HEAD_START_S
+    while time.monotonic() < last_s:
+        with suppress(ClusterError):
+            if read_load(head.address).nodes:
+                return
+        if stop.wait(POLL_S / 4):
+            raise Stopped
+    raise RayFailed(f"{socket.gethostname()} could not reach the job's head at {head.address} in {HEAD_START_S:g} s")
+
+
+def _serve(node: RayNode, head: HeadAccess, process: RayProcess, watch: _HeadWatch, stop: Event) -> None:
+    """After a stop, the node stays while the job saves its checkpoint. Losing a node would fail the job instead."""
+    leave_s = inf
+    while not watch.is_gone() and time.monotonic() < leave_s:
+        process.require_alive()
+        if stop.is_set():
+            leave_s = min(leave_s, time.monotonic() + node.grace_s - LEAVE_S)
+        idle_s = 0.0 if stop.is_set() else node.job.options["idle_s"]
+        if node.is_added and idle_s is not None and _leave_if_idle(head, process.name, idle_s):
+            return
+        time.sleep(POLL_S)
+
+
+def _leave_if_idle(head: HeadAccess, name: str, idle_s: float) -> bool:
+    with suppress(ClusterError):
+        load = read_load(head.address)
+        own = next((node for node in load.nodes if node.labels.get(NODE_LABEL) == name), None)
+        return own is not None and is_dispensable(own, load, idle_s) and drain_idle_node(head.address, own.id)
+    return False

@@ -1,0 +1,105 @@
+"""What the head of a Ray job tells the controller. It sends a record, which the job's engine stores in a file."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
+from ripieno.cluster.text_sanitizing import hide_secrets
+from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, write_durably
+from ripieno.orchestrator.scripts.launch.ray_job_settings import HeadAccess
+
+REPORT_FIELD = "ray_job_report"
+REPEAT_S = 10.0
+"""Interval at which a head with demand repeats its report, so that the report of a lost head is seen to be old."""
+
+
+class Bundle(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
+    """Resources that must be on one node."""
+
+    gpu: float = 0.0
+    cpu: float = 0.0
+    memory_gb: float = 0.0
+
+
+class Demand(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Bundles that a job's nodes cannot hold, and that are of use only together.
+
+    Attributes:
+        number: How often the job needs them.
+        is_spread: Each bundle needs a node of its own.
+        is_divisible: If they can never be granted together, some of them are better than none.
+    """
+
+    bundles: tuple[Bundle, ...]
+    number: int = 1
+    gpu_type: str = ""
+    is_spread: bool = False
+    is_divisible: bool = False
+
+    @property
+    def resource(self) -> str:
+        return "gpu" if any(bundle.gpu for bundle in self.bundles) else "cpu"
+
+
+class JoinedNodes(NamedTuple):
+    """The nodes that one run has added to a job."""
+
+    number: int
+    is_used: bool
+
+
+class JobReport(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The state of a job's latest start.
+
+    Attributes:
+        head: None unless nodes can join.
+        details: Ray's own `JobDetails`, without what the submitter has given.
+        joined: The added nodes that are in the cluster, by `label_run`.
+        is_stalled: The job has had the same demand for a while, and does nothing with the nodes that it has.
+    """
+
+    head: HeadAccess | None = None
+    details: Mapping[str, Any] = {}
+    demand: tuple[Demand, ...] = ()
+    joined: Mapping[str, JoinedNodes] = {}
+    is_stalled: bool = False
+
+
+def label_run(run: str) -> str:
+    """Return the label of the nodes that a run adds: the random end of its name, which may be too long for Ray."""
+    return run.rpartition("-")[2]
+
+
+def get_report_path(folder: Path, run: str) -> Path:
+    """Return the file of a job's report in the controller's folder. It has the token of the job's cluster."""
+    return folder / "engines" / f"{run}.ray-job"
+
+
+def load_report(folder: Path, run: str) -> JobReport:
+    """Return a job's report, or an empty one."""
+    try:
+        return msgspec.json.decode(get_report_path(folder, run).read_bytes(), type=JobReport)
+    except (OSError, msgspec.DecodeError):
+        return JobReport()
+
+
+def load_own_report(run: str) -> JobReport:
+    """Return the report of a job of this engine's controller."""
+    access = os.environ.get(ENGINE_VARIABLE)
+    return load_report(Path(access).parent, run) if access else JobReport()
+
+
+def save_own_report(run: str, content: object) -> None:
+    """Store the report of this engine's job, if it has a controller. Raises OSError or ValueError."""
+    if access := os.environ.get(ENGINE_VARIABLE):
+        report = msgspec.convert(content, JobReport)
+        details = {**report.details, "message": hide_secrets(report.details.get("message") or "")}
+        encoded = msgspec.json.encode(msgspec.structs.replace(report, details=details))
+        with private_files():
+            write_durably(get_report_path(Path(access).parent, run), [encoded])

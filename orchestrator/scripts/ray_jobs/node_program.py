@@ -1,0 +1,52 @@
+"""The entry point on each node of a Ray job. The head runs the job, and exits with the code of its entry point."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from pathlib import Path
+from threading import Event
+
+import msgspec
+
+from ripieno.cluster.launchers.ray_connection import make_ray_folder
+from ripieno.cluster.launchers.ray_queries import reload_ray_settings, run_joining_node
+from ripieno.orchestrator.scripts.launch.ray_job_settings import RayNode
+from ripieno.orchestrator.scripts.ray_jobs.further_node import run_further_node
+from ripieno.orchestrator.scripts.ray_jobs.job_head import run_head
+from ripieno.orchestrator.scripts.ray_jobs.node_environment import build_environment, is_loopback
+from ripieno.orchestrator.scripts.ray_jobs.ray_start import RayFailed, Stopped
+
+
+def main(action: str, *arguments: str) -> None:
+    """Take `run FILE`, or `join FOLDER loopback|network OPTION…` to be the `ray start` of a further node."""
+    if action == "join":
+        folder, mode, *options = arguments
+        run_joining_node(options, folder, loopback=mode == "loopback")
+        return
+    stop = Event()
+    signal.signal(signal.SIGTERM, lambda *_: stop.set())
+    try:
+        code = _run_node(msgspec.json.decode(Path(arguments[0]).read_bytes(), type=RayNode), stop)
+    except Stopped:
+        code = 128 + signal.SIGTERM
+    except RayFailed as failure:
+        print(f"error: {failure}")
+        code = 1
+    sys.stdout.flush()
+    os._exit(code)  # Ray's client may still have threads that wait for the head
+
+
+def _run_node(node: RayNode, stop: Event) -> int:
+    if node.head is None:  # the job has ended before this run could add its nodes
+        return 0
+    with make_ray_folder() as folder:
+        environment = build_environment(node, node.head, folder)
+        os.environ.clear()
+        os.environ.update(environment)
+        reload_ray_settings(loopback=is_loopback(node))
+        if node.is_head:
+            return run_head(node, node.head, folder, stop)
+        run_further_node(node, node.head, folder, stop)
+        return 0

@@ -1,0 +1,146 @@
+"""Stock `ray start` within a node's allocation, on ports that no other Ray on its host has."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from ripieno._shared.machine_size import measure_machine
+from ripieno.cluster.launchers.launcher_interface import GB
+from ripieno.cluster.subprocess_supervision import SupervisedCommand
+from ripieno.orchestrator.scripts.launch.ray_job_settings import HeadAccess, RayNode, make_node_command
+from ripieno.orchestrator.scripts.ray_jobs.job_report import label_run
+from ripieno.orchestrator.scripts.ray_jobs.node_environment import is_loopback
+
+ATTEMPTS, CPUS_PER_START, TURN_S = 5, 2, 120.0
+"""A raylet gives up on its own agents after 15 s, which they miss if many nodes start on few CPUs. So they queue."""
+
+POLL_S = 0.1
+OBJECT_STORE_FRACTION = 0.3  # as in Ray
+MIN_OBJECT_STORE_BYTES = 100 << 20
+RUN_LABEL, NODE_LABEL = "ripieno/run", "ripieno/node"
+"""Labels with the run that has added a node, and with a random name of each start of a node."""
+
+
+class Stopped(Exception):
+    """The run was told to stop."""
+
+
+class RayFailed(Exception):
+    """The job's Ray did not start, or has died."""
+
+
+class RayProcess(NamedTuple):
+    """A node that is up. `name` is its NODE_LABEL, and `jobs_url` the Jobs API of a head."""
+
+    command: SupervisedCommand
+    name: str
+    jobs_url: str
+
+    def require_alive(self) -> None:
+        if (ended := self.command.wait(0)) is not None:
+            raise RayFailed(f"the job's Ray on {socket.gethostname()} {ended.describe()}: {' '.join(ended.tail[-8:])}")
+
+
+@contextmanager
+def start_ray(node: RayNode, head: HeadAccess, folder: Path, is_stopped: Callable[[], bool]) -> Iterator[RayProcess]:
+    """Run this node's Ray for the duration of the block. None of its processes outlasts that.
+
+    Raises:
+        Stopped, RayFailed: It did not start.
+    """
+    session = folder / "r"
+    for left in reversed(range(ATTEMPTS)):
+        shutil.rmtree(session, ignore_errors=True)
+        with ExitStack() as stack:
+            try:
+                with _await_turn(is_stopped):
+                    process = _launch(node, head, session, stack)
+                    while not (session / "ray_current_cluster").exists():  # the last step of `ray start`
+                        process.require_alive()
+                        _pause(is_stopped)
+            except RayFailed:
+                if not left:
+                    raise
+                continue
+            yield process
+            return
+
+
+def _await_turn(is_stopped: Callable[[], bool]) -> socket.socket:
+    """Return one of the host's locks for starting Ray. An abstract socket's name is freed however its owner ends."""
+    lock = socket.socket(socket.AF_UNIX)
+    last_s = time.monotonic() + TURN_S
+    while time.monotonic() < last_s:
+        for number in range(max(1, measure_machine().cpus // CPUS_PER_START)):
+            with suppress(OSError):
+                lock.bind(f"\0ripieno-ray-start-{number}")
+                return lock
+        _pause(is_stopped)
+    return lock
+
+
+def _pause(is_stopped: Callable[[], bool]) -> None:
+    if is_stopped():
+        raise Stopped
+    time.sleep(POLL_S)
+
+
+def _launch(node: RayNode, head: HeadAccess, session: Path, stack: ExitStack) -> RayProcess:
+    def hold_port() -> int:
+        """Return a port that the kernel gives to no other process, but on which Ray can listen."""
+        holder = stack.enter_context(socket.socket())
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("", 0))
+        return int(holder.getsockname()[1])
+
+    name = os.urandom(8).hex()
+    labels = f"{NODE_LABEL}={name}" + (f",{RUN_LABEL}={label_run(node.run)}" if node.is_added else "")
+    options = [
+        "--block",
+        f"--node-ip-address={node.address}",
+        f"--labels={labels}",
+        f"--dashboard-agent-listen-port={hold_port()}",
+        "--min-worker-port=0",
+        "--max-worker-port=0",
+        *_list_resource_options(node),
+    ]
+    if not node.is_head:
+        mode = "loopback" if is_loopback(node) else "network"
+        command = make_node_command("join", str(session), mode, f"--address={head.address}", *options)
+        return RayProcess(stack.enter_context(SupervisedCommand(command)), name, "")
+    dashboard_port = hold_port()
+    options += [
+        "--head",
+        "--no-monitor",  # the controller is the autoscaler
+        "--disable-usage-stats",
+        f"--port={head.address.rpartition(':')[2]}",
+        f"--dashboard-host={node.address}",
+        f"--dashboard-port={dashboard_port}",
+        f"--ray-client-server-port={hold_port()}",
+        f"--temp-dir={session}",
+    ]
+    environment = os.environ | {"DASHBOARD_METRIC_PORT": str(hold_port())}
+    process = SupervisedCommand([sys.executable, "-P", "-m", "ray.scripts.scripts", "start", *options], env=environment)
+    return RayProcess(stack.enter_context(process), name, f"http://{node.address}:{dashboard_port}")
+
+
+def _list_resource_options(node: RayNode) -> list[str]:
+    """Size a node by its allocation. Without reserved memory, it has its CPUs' share of the host's."""
+    job, machine = node.job, measure_machine()
+    share_bytes = machine.memory_bytes * min(1.0, max(1.0, job.cpus) / machine.cpus)
+    memory_bytes = job.memory_gb * GB or share_bytes
+    store_bytes = min(OBJECT_STORE_FRACTION * memory_bytes, 0.9 * shutil.disk_usage("/dev/shm").free)
+    return [
+        f"--num-cpus={int(job.cpus)}",
+        f"--num-gpus={int(job.gpus)}",
+        f"--memory={int(memory_bytes)}",
+        f"--object-store-memory={int(max(MIN_OBJECT_STORE_BYTES, store_bytes))}",
+    ]
