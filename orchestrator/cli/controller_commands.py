@@ -104,6 +104,14 @@ MaxCordoned = Annotated[
     ),
 ]
 Listen = Annotated[str, typer.Option(metavar="HOST:PORT", help="Address to listen on; port 0 picks a free port.")]
+RayJobs = Annotated[
+    str | None,
+    typer.Option(
+        metavar="HOST:PORT",
+        help="Serve Ray's Jobs API at this address, so that `ray job submit` queues its jobs. Beyond loopback, it uses "
+        "HTTPS with the controller's certificate.",
+    ),
+]
 Metrics = Annotated[str | None, typer.Option(metavar="HOST:PORT", help="Serve Prometheus metrics at this address.")]
 Tracking = Annotated[
     str | None,
@@ -131,6 +139,7 @@ def controller(
     node_check_timeout: NodeCheckTimeout = None,
     max_cordoned: MaxCordoned = None,
     listen: Listen = "127.0.0.1:0",
+    ray_jobs: RayJobs = None,
     metrics: Metrics = None,
     database: Database = "",
     tracking: Tracking = None,
@@ -173,6 +182,7 @@ def controller(
     elif cluster is None:
         raise typer.BadParameter("set RAY_ADDRESS to use a Ray cluster, or pass --local to use this machine")
     options = ControllerOptions(cluster, address, policy, limits, max_capacity, task or (), tracking, engines_on_ray)
+    options = options._replace(ray_jobs=None if ray_jobs is None else parse_address(ray_jobs))
     options = _add_node_options(options, node_check, node_check_timeout, max_cordoned)
     _run_until_interrupted(options, state, database, metrics_address, stop_engines=stop_engines)
 

@@ -26,7 +26,7 @@ from sqlalchemy import (
     update,
 )
 
-from ripieno.cluster.certificates.public_key_pinning import remove_expiry
+from ripieno.cluster.certificates.public_key_pinning import add_key_usage, remove_expiry
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
 from ripieno.cluster.worker_connections.self_signed_certificate import make_certificate
 from ripieno.orchestrator.controller.database import SafeString, lock_for_setup
@@ -111,7 +111,9 @@ class UserStore:
                 connection.execute(insert(_IDENTITY).values(stored._asdict()))
             else:
                 stored = Identity(*row)
-            renewed = stored._replace(certificate=remove_expiry(stored.certificate, stored.key))
+            renewed = stored._replace(
+                certificate=add_key_usage(remove_expiry(stored.certificate, stored.key), stored.key)
+            )
             if renewed != stored:
                 connection.execute(update(_IDENTITY).values(renewed._asdict()))
             return renewed

@@ -56,6 +56,7 @@ from ripieno.orchestrator.runtime.workers.start_report import (
     locate_start_report,
     save_start_report,
 )
+from ripieno.orchestrator.scripts.ray_jobs.job_report import get_report_path
 from ripieno.orchestrator.spec.stored_spec_loading import upgrade
 from ripieno.orchestrator.tracking.params_and_tags import encode_queue_tags
 
@@ -210,6 +211,7 @@ class LocalEngines:
         with private_files():
             spec.parent.mkdir(exist_ok=True)
             refusal.unlink(missing_ok=True)
+            get_report_path(self._folder, entry.run).unlink(missing_ok=True)
             self._reset_start_report(entry)
             write_durably(spec, [json.dumps(data).encode()])
         path = [make_pythonpath_env()["PYTHONPATH"], folders.spec_folder]

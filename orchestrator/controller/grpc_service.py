@@ -6,9 +6,9 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,6 +19,7 @@ from ripieno.cluster.certificates.public_key_pinning import issue_pinned_server
 from ripieno.cluster.gpu_count_and_ip import get_host_address
 from ripieno.cluster.launchers.node_grant import encode_grant
 from ripieno.cluster.text_sanitizing import sanitize_text
+from ripieno.cluster.worker_connections import Address
 from ripieno.orchestrator.controller.admin_service import AdminService
 from ripieno.orchestrator.controller.admission_control import AdmissionRules, resolve_tracking_uri
 from ripieno.orchestrator.controller.attachment_service import AttachmentService
@@ -34,6 +35,7 @@ from ripieno.orchestrator.controller.engine_processes import get_log_path
 from ripieno.orchestrator.controller.heartbeats import Heartbeats, HeartbeatState
 from ripieno.orchestrator.controller.node_table import load_ordered_nodes
 from ripieno.orchestrator.controller.page_process import PageProcess
+from ripieno.orchestrator.controller.ray_jobs_api.job_service import RayJobService
 from ripieno.orchestrator.controller.remote_command_service import CommandService
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, require_role
 from ripieno.orchestrator.controller.run_descriptions import RunDescriber
@@ -78,6 +80,7 @@ class ServiceSettings(NamedTuple):
         tracking: Default MLflow URI for specs without one, or None.
         dashboard: host:port of the Ray dashboard, or "".
         is_local: The controller uses its own machine.
+        ray_jobs: Where to serve Ray's Jobs API too.
     """
 
     address: str
@@ -85,11 +88,16 @@ class ServiceSettings(NamedTuple):
     tracking: str | None = None
     dashboard: str = ""
     is_local: bool = True
+    ray_jobs: Address | None = None
 
 
 @contextmanager
-def serve_rpcs(queue: Queue, heartbeats: Heartbeats, settings: ServiceSettings, file: Path) -> Iterator[str]:
+def serve_rpcs(
+    queue: Queue, heartbeats: Heartbeats, settings: ServiceSettings, file: Path, notify: Callable[[str], object] = str
+) -> Iterator[str]:
     """Serve for the duration of the context, write the state folder's access file to `file`, and yield the address.
+
+    `notify` gets a message with the URL of Ray's Jobs API.
 
     Raises:
         OSError: The address cannot be bound, or the file cannot be written.
@@ -112,8 +120,13 @@ def serve_rpcs(queue: Queue, heartbeats: Heartbeats, settings: ServiceSettings, 
     try:
         host = settings.address.rpartition(":")[0]
         address = f"{get_host_address() if host == ALL_INTERFACES else host}:{port}"
-        Access(address, token, certificate).write(file)
-        yield address
+        with ExitStack() as stack:
+            if settings.ray_jobs is not None:
+                from ripieno.orchestrator.controller.ray_jobs_api.http_server import serve_ray_jobs  # imports aiohttp
+
+                notify(f"taking Ray jobs at {stack.enter_context(serve_ray_jobs(service, settings.ray_jobs))}")
+            Access(address, token, certificate).write(file)
+            yield address
     finally:
         server.stop(STOP_S).wait()
         service.pages.close()
@@ -124,7 +137,7 @@ def _describe_change(request: pb.ChangeRunRequest) -> str:
     return ", ".join([*desired, *([f"priority {request.priority}"] if request.HasField("priority") else [])])
 
 
-class _Service(AdminService, AttachmentService, CommandService):
+class _Service(AdminService, AttachmentService, CommandService, RayJobService):
     """The RPC handlers for runs."""
 
     def __init__(self, queue: Queue, heartbeats: Heartbeats, token: str, settings: ServiceSettings) -> None:
@@ -177,7 +190,7 @@ class _Service(AdminService, AttachmentService, CommandService):
     def Read(self, request: pb.ReadLogRequest, _: Caller) -> pb.ReadLogResponse:
         # Read the status before the log, so that no final output is missed.
         entry, text = (self._get_entry(request.run), b"")
-        if (log := get_log_path(self._queue.folder, entry.parent or entry.run)).exists():
+        if (log := get_log_path(self._queue.folder, entry.run if entry.joins else entry.parent or entry.run)).exists():
             with log.open("rb") as file:
                 if request.last:
                     file.seek(-min(request.last, log.stat().st_size), os.SEEK_END)

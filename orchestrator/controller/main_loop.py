@@ -76,7 +76,7 @@ def _serve_once(
                 "another controller is active for this queue; this controller waits and takes over if that one stops"
             ),
         ) as lead,
-        serve_rpcs(queue, heartbeats, settings, queue.folder / FILE) as address,
+        serve_rpcs(queue, heartbeats, settings, queue.folder / FILE, notify) as address,
         run_background_tasks(queue),
         ExitStack() as leadership_stack,
     ):

@@ -103,6 +103,17 @@ class GuardedService(ControllerServicer):
         return entry
 
 
+def require_permission(caller: Caller, minimum: Role, *, for_scripts: bool = False) -> None:
+    """Raise Refused unless a caller has the role `minimum`. See `require_role`."""
+    if caller.script and not for_scripts:
+        raise Refused("permission denied: a script's token can only start that script's own runs")
+    if caller.role < minimum:
+        raise Refused(
+            f"permission denied: {caller.user} has role {caller.role.name.lower()}, but this call needs "
+            f"{minimum.name.lower()}; ask an operator for an access file with that role"
+        )
+
+
 def require_role(
     minimum: Role,
     *,
@@ -130,13 +141,7 @@ def require_role(
                 user, counted = caller.user, metered
                 if metered and not caller.local and not self.rate_limit.take(user, time.monotonic()):
                     raise _RateExceeded
-                if caller.script and not for_scripts:
-                    raise Refused("permission denied: a script's token can only start that script's own runs")
-                if caller.role < minimum:
-                    raise Refused(
-                        f"permission denied: {user} has role {caller.role.name.lower()}, but this call needs "
-                        f"{minimum.name.lower()}; ask an operator for an access file with that role"
-                    )
+                require_permission(caller, minimum, for_scripts=for_scripts)
                 response = method(self, request, caller)
             except _RateExceeded:
                 context.set_trailing_metadata(((RATE_LIMIT_KEY, f"{REQUESTS_PER_S:g}"),))

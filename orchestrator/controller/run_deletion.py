@@ -17,6 +17,7 @@ from ripieno.orchestrator.controller.engine_processes import (
     get_spec_path,
     get_start_report_path,
 )
+from ripieno.orchestrator.controller.ray_package_store import RayPackages
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_submission import (
     get_private_directory,
@@ -38,6 +39,7 @@ from ripieno.orchestrator.runs.run_deletion import (
     find_obstacles,
     move_to_trash,
 )
+from ripieno.orchestrator.scripts.ray_jobs.job_report import get_report_path
 
 DAY_S = 24 * 3600.0
 SWEEP_S = 3600.0
@@ -102,7 +104,14 @@ def _list_package_names(folder: Path | str) -> set[str]:
 def _remove_controller_files(queue: Queue, entry: Entry) -> None:
     get_private_directory(queue.folder, entry.run).remove()
     shutil.rmtree(get_submitted_code(queue.folder, entry.run), ignore_errors=True)
-    getters = (get_log_path, get_spec_path, get_refusal_path, get_start_report_path, get_submission_path)
+    getters = (
+        get_log_path,
+        get_spec_path,
+        get_refusal_path,
+        get_start_report_path,
+        get_submission_path,
+        get_report_path,
+    )
     legacy_spec = queue.folder / f"{entry.run}.json"
     for file in {legacy_spec, *(get(queue.folder, entry.run) for get in getters)} - {queue.folder / FILE}:
         file.unlink(missing_ok=True)
@@ -125,6 +134,7 @@ class PackageSweep:
             graph = _load_graph(self._queue)  # also keeps the index current, so that deletions find little to read
             old = Packages(self._queue.folder / PACKAGES).list_unchanged(now_s - DAY_S)
             _remove_unused_packages(self._queue, graph, old)
+            RayPackages(self._queue.folder).remove_unused(now_s - DAY_S)
 
 
 class Retention:

@@ -228,7 +228,24 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def parent(self) -> str:
-        return self.attachment.parent if self.attachment else ""
+        """The run of the script that executes this one, or of the Ray job to which it adds nodes, or ""."""
+        return self.attachment.parent if self.attachment else self.joins
+
+    @property
+    def ray_job(self) -> Mapping[str, Any] | None:
+        """The spec's `command.ray`."""
+        command = self.spec.get("command")
+        return command.get("ray") if isinstance(command, dict) else None
+
+    @property
+    def is_ray_job(self) -> bool:
+        return self.ray_job is not None and not self.joins
+
+    @property
+    def joins(self) -> str:
+        """The run of the Ray job to which this one adds nodes, or ""."""
+        ray_job = self.ray_job
+        return (ray_job.get("joins") if isinstance(ray_job, dict) else None) or ""
 
     @property
     def is_idle(self) -> bool:
@@ -432,6 +449,10 @@ class Queue:
     def list_by_user(self, user: str) -> Sequence[Entry]:
         """Return all runs of a user in submission order."""
         return self._select(_OLDEST.where(_TABLE.c.user == user))
+
+    def list_containing(self, text: str) -> Sequence[Entry]:
+        """Return the runs whose spec, as JSON, contains a text, in submission order."""
+        return self._select(_OLDEST.where(cast(_TABLE.c.spec, Text).contains(text, autoescape=True)))
 
     def list_first(self, user: str, limit: int) -> Sequence[Entry]:
         """Return up to `limit` unfinished runs: started ones, then the user's, then the oldest of the others."""

@@ -30,6 +30,8 @@ from ripieno.orchestrator.controller.node_pools import (
 )
 from ripieno.orchestrator.controller.placement_tracking import PlacementTracker
 from ripieno.orchestrator.controller.plan_execution import PlanExecution
+from ripieno.orchestrator.controller.ray_job_growth.growth_pass import RayJobGrowth
+from ripieno.orchestrator.controller.ray_job_growth.job_views import ClusterView
 from ripieno.orchestrator.controller.run_accounting import build_usage_tags
 from ripieno.orchestrator.controller.run_planning import Planner, Schedule
 from ripieno.orchestrator.controller.run_queue import Entry, Queue, has_allocation
@@ -79,6 +81,7 @@ class Controller:
         self._runs = RunTransitions(queue, engines, heartbeats, self._nodes, limits)
         self._tracker = PlacementTracker(self._nodes, self._runs, heartbeats)
         self._planner = Planner(queue, policy, heartbeats, self._nodes, self._tracker)
+        self._ray_jobs = RayJobGrowth(queue, self._runs)
 
     def reconcile(self, now_s: float) -> None:
         """Run one reconciliation pass at Unix time `now_s`.
@@ -101,6 +104,7 @@ class Controller:
         prometheus_metrics.ENGINES.latest = self._heartbeats.get_latest()
         started = filter(has_allocation, entries)
         self._heartbeats.usage_tags = {entry.run: build_usage_tags(entry, now_s) for entry in started}
+        entries = self._ray_jobs.review(entries, now_s)
         active = [entry for entry in entries if entry.status not in INACTIVE_STATUSES and not entry.is_blocked]
         active = [entry for entry in active if needs_slots(entry, self._heartbeats) or has_allocation(entry)]
         active = [entry for entry in active if not entry.placement.is_released]
@@ -167,6 +171,9 @@ class Controller:
         execution = PlanExecution(self._runs, schedule, eligible, now_s)
         entries = execution.execute()
         self._explain(schedule, entries, execution.free, now_s)
+        planned = [entries.get(entry.run, entry) for entry in active]
+        cluster = ClusterView(schedule.cluster.nodes, planned, limits, self._growth.limits, self._nodes.is_local)
+        self._ray_jobs.grow(cluster, now_s)
         ordered = {pool: [entries[run.id] for run in runs] for pool, runs in schedule.order.items()}
         self._publish_order(ordered, [entry for entry in active if entry.run not in entries])
         allowed = {

@@ -140,13 +140,7 @@ def submit(
         Refused: The code or environment differs, and the run is active or done.
     """
     changes = {} if known is None else plan_changes(queue, known, entry)
-    file = get_submission_path(queue.folder, entry.run)
-    if submission == Submission():
-        file.unlink(missing_ok=True)
-    else:
-        with private_files():
-            file.parent.mkdir(mode=0o700, exist_ok=True)
-            write_durably(file, [msgspec.json.encode(submission)])
+    _write_submission(queue.folder, entry.run, submission)
     files = RunFolder(queue.state / entry.run)
     if known is None or (changes and not files.journal.exists()):
         get_private_directory(queue.folder, entry.run).remove()
@@ -218,6 +212,21 @@ def make_submission_environment(folder: Path, entry: Entry) -> Mapping[str, str]
 def make_secrets_environment(folder: Path, run: str) -> Mapping[str, str]:
     """Return the variable from which a `ripieno` process loads a run's secrets, if it has any."""
     return {SECRETS_FILE_ENV: str(get_submission_path(folder, run))} if _read_submission(folder, run).secrets else {}
+
+
+def copy_submission(folder: Path, source: str, target: str) -> None:
+    """Give a run that the controller itself queues the secrets of another. Raises OSError."""
+    _write_submission(folder, target, _read_submission(folder, source))
+
+
+def _write_submission(folder: Path, run: str, submission: Submission) -> None:
+    file = get_submission_path(folder, run)
+    if submission == Submission():
+        file.unlink(missing_ok=True)
+    else:
+        with private_files():
+            file.parent.mkdir(mode=0o700, exist_ok=True)
+            write_durably(file, [msgspec.json.encode(submission)])
 
 
 def _read_submission(folder: Path, run: str) -> Submission:

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from ripieno.cluster.launchers import RayJobs, get_dashboard_address, use_shared_ray
 from ripieno.cluster.launchers.node_check import NodeCheck
 from ripieno.cluster.launchers.ray_demand import Demand
+from ripieno.cluster.worker_connections import Address
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.autoscaling import Autoscaling
 from ripieno.orchestrator.controller.cluster_capacity import (
@@ -52,6 +53,7 @@ class ControllerOptions(NamedTuple):
     engines_on_ray: bool
     node_check: NodeCheck = NodeCheck()
     max_cordoned: float = MAX_CORDONED
+    ray_jobs: Address | None = None
 
 
 def detect_capacity(options: ControllerOptions, state: Path) -> Capacity:
@@ -112,5 +114,5 @@ def run_controller(queue: Queue, capacity: Capacity, options: ControllerOptions,
             )
 
         dashboard = "" if is_local else get_dashboard_address(address)
-        settings = ServiceSettings(options.listen, rules, options.tracking, dashboard, is_local)
+        settings = ServiceSettings(options.listen, rules, options.tracking, dashboard, is_local, options.ray_jobs)
         serve(queue, make_controller, settings, log)

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,6 +25,7 @@ from ripieno.orchestrator.controller.admission_control import (
 )
 from ripieno.orchestrator.controller.auth import Caller, Role
 from ripieno.orchestrator.controller.parent_resolution import find_parents, resolve_references, sort_parents_first
+from ripieno.orchestrator.controller.ray_job_size import complete_ray_job
 from ripieno.orchestrator.controller.resource_request import RunResources, compute_run_resources
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, GuardedService, require_role
 from ripieno.orchestrator.controller.run_descriptions import RunDescriber
@@ -107,6 +109,9 @@ class SubmissionService(GuardedService):
         is_remote = bool(request.package) or not caller.local
         tracking = self._tracking if is_remote else self._local_tracking
         data, spec = parse_submitted_spec(request.spec, self._queue.state, tracking)
+        if spec.command is not None and spec.command.ray is not None:
+            completed = complete_ray_job(data, spec, self._queue)
+            data, spec = parse_submitted_spec(json.dumps(completed).encode(), self._queue.state, tracking)
         require_free_name(request.run, spec, self._queue)
         if is_remote:
             require_shared_storage(spec)
@@ -165,7 +170,9 @@ class SubmissionService(GuardedService):
 
 
 def require_own_engine(entry: Entry) -> None:
-    """Raise Refused if the controller cannot start a run again, because a script is its engine."""
+    """Raise Refused if the controller cannot start a run again, because it belongs to a script or a Ray job."""
+    if entry.joins:
+        raise Refused(f"run {entry.run} only adds nodes to the Ray job {entry.joins}, which asks for them by itself")
     if entry.attachment is not None:
         fix = f"use `ripieno resume {entry.parent}`" if entry.parent else "submit its Ray job again"
         raise Refused(f"run {entry.run} executes in the process of its script, so it cannot start by itself; {fix}")

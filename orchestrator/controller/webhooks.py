@@ -37,6 +37,8 @@ _log = structlog.get_logger()
 
 def build_notifications(entry: Entry, webhooks: Mapping[str, Webhook], hung_s: float | None = None) -> Sequence[Insert]:
     """Return the statements that queue the notifications about a run that has just ended, or hangs at `hung_s`."""
+    if entry.joins:  # nodes come and go with their job's demand
+        return ()
     requested = entry.get_schedule("notify")
     status = entry.status.value if hung_s is None else "hung"
     body = {

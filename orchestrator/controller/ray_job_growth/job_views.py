@@ -1,0 +1,96 @@
+"""Ray jobs with their added nodes, and the cluster around them, as one scheduling pass sees them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from ripieno.orchestrator.controller.node_pools import match_pools
+from ripieno.orchestrator.controller.ray_job_growth.node_room import Room
+from ripieno.orchestrator.controller.ray_job_growth.node_runs import select_pools
+from ripieno.orchestrator.controller.ray_job_growth.node_sizes import NodeSize, read_size
+from ripieno.orchestrator.controller.run_queue import Entry, has_allocation
+from ripieno.orchestrator.controller.scheduling.cluster_model import Node
+from ripieno.orchestrator.controller.usage_and_quotas import Limits
+from ripieno.orchestrator.runs.client.run_status import DesiredState, Status
+from ripieno.orchestrator.scripts.ray_jobs.job_report import Demand, JobReport, JoinedNodes, label_run
+
+
+class JobView(NamedTuple):
+    """A running job whose cluster is up, and the unfinished runs that add nodes to it."""
+
+    entry: Entry
+    report: JobReport
+    added: Sequence[Entry]
+
+    @property
+    def holders(self) -> list[Entry]:
+        return [entry for entry in (self.entry, *self.added) if has_allocation(entry)]
+
+    @property
+    def waiting(self) -> list[Entry]:
+        return [entry for entry in self.added if entry.wish is DesiredState.RUN and not has_allocation(entry)]
+
+    def find_joined(self, added: Entry) -> JoinedNodes:
+        return self.report.joined.get(label_run(added.run), JoinedNodes(0, is_used=False))
+
+    def find_taken(self) -> Entry | None:
+        """Return a run that is stopping although the job uses its nodes. The job could fail for that, so it stops."""
+        stopping = (entry for entry in self.added if entry.status is Status.STOPPING and entry.wish is DesiredState.RUN)
+        return next((entry for entry in stopping if self.find_joined(entry).is_used), None)
+
+    def is_changing(self, selector: str) -> bool:
+        """Return whether nodes are about to join or leave, so that the report does not show what the job will lack."""
+        started = (entry for entry in self.added if entry.kind == selector and has_allocation(entry))
+        return any(
+            entry.status is not Status.RUNNING or self.find_joined(entry).number < entry.least for entry in started
+        )
+
+    def group_demands(self) -> Mapping[str, Sequence[Demand]]:
+        """Return the demand by node selector."""
+        demands = defaultdict[str, list[Demand]](list)
+        for demand in self.report.demand:
+            demands[select_pools(self.entry, demand)].append(demand)
+        return demands
+
+
+class ClusterView(NamedTuple):
+    """The cluster after a scheduling decision.
+
+    Attributes:
+        nodes: Without what other Ray jobs hold.
+        entries: The runs that hold a place or wait for one.
+        growing: The selectors of the pools to which an autoscaler may add nodes, with their limits.
+    """
+
+    nodes: Sequence[Node]
+    entries: Sequence[Entry]
+    limits: Limits
+    growing: Mapping[str, int]
+    is_local: bool
+
+    def find_room(self, job: Entry, selector: str, holders: Sequence[Entry]) -> Room:
+        return Room(job, selector, self.nodes, holders, self.limits, self.is_local)
+
+    def could_grant(self, room: Room, selector: str, size: NodeSize) -> bool:
+        """Return whether nodes fit into a room, or would after the cluster has grown."""
+        if self.is_local and room.kind == "CPU":  # as any run there, they then get all CPUs that are left
+            return size.amount <= room.quota_left and room.count_free() >= 1
+        if room.holds(size):
+            return True
+        limit = max((limit for words, limit in self.growing.items() if match_pools(words, [selector])), default=0)
+        return size.amount <= min(room.quota_left, limit - room.count_held())
+
+    def fits_now(self, job: Entry, waiting: Entry, holders: Sequence[Entry]) -> bool:
+        """Return whether a job's waiting run fits on the present nodes, beside these runs."""
+        room = self.find_room(job, waiting.kind, holders)
+        if self.is_local and room.kind == "CPU":
+            return waiting.amount(waiting.least) <= min(room.count_free(), room.quota_left)
+        return room.holds(read_size(waiting))
+
+    def fits_beside(self, job: Entry, waiting: Entry, holders: Sequence[Entry]) -> bool:
+        """Like `fits_now`, but count the nodes that an autoscaler may add."""
+        if not self.growing:
+            return self.fits_now(job, waiting, holders)
+        return self.could_grant(self.find_room(job, waiting.kind, holders), waiting.kind, read_size(waiting))

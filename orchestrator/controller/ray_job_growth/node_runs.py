@@ -1,0 +1,93 @@
+"""The queue entries of the runs that add nodes to Ray jobs."""
+
+from __future__ import annotations
+
+import secrets
+from math import inf
+from typing import Any
+
+from ripieno._shared.behaviors import BEHAVIOR
+from ripieno.cluster.launchers import GPU_TYPE
+from ripieno.orchestrator.controller.node_pools import make_pool_name, parse_pool_labels
+from ripieno.orchestrator.controller.ray_job_growth.node_sizes import NodeSize
+from ripieno.orchestrator.controller.resource_request import compute_run_resources
+from ripieno.orchestrator.controller.run_queue import Entry, Queue
+from ripieno.orchestrator.controller.run_submission import copy_submission, get_submission_path, locate_code
+from ripieno.orchestrator.runs.client.run_status import DesiredState, Status
+from ripieno.orchestrator.scripts.ray_jobs.job_report import Demand
+from ripieno.orchestrator.spec import Spec
+
+
+def select_pools(job: Entry, demand: Demand) -> str:
+    """Return the selector of the nodes for a job's demand. They have the labels that the job asks for."""
+    node = job.spec.get("resources", {}).get("per_worker", {})
+    gpu_type = demand.gpu_type or node.get("gpu_type")
+    return make_pool_name(demand.resource.upper(), node.get("labels", {}) | ({GPU_TYPE: gpu_type} if gpu_type else {}))
+
+
+def is_fixed(entry: Entry) -> bool:
+    """Return whether a run's nodes are its job's size: they never go back, and come again after each restart."""
+    return (entry.ray_job or {}).get("idle_s", 0) is None
+
+
+def add_nodes(
+    queue: Queue, job: Entry, selector: str, size: NodeSize, now_s: float, *, fixed: bool = False, cpus: float = inf
+) -> Entry:
+    """Queue a run that adds nodes to a job, and return it. `cpus` is the most that it counts as."""
+    data = _build_spec(job, selector, size, fixed=fixed)
+    request = compute_run_resources(Spec.model_validate(data))
+    if not size.node.gpu:
+        request = request._replace(each=min(request.each, cpus / size.nodes))
+    folders = locate_code(queue.folder, job)
+    entry = Entry(
+        run=f"{job.run[:80]}-nodes-{secrets.token_hex(4)}",
+        spec=data,
+        cwd=folders.cwd,
+        folder=folders.spec_folder,
+        submitted_s=now_s,
+        since_s=now_s,
+        user=job.user,
+        account=job.account,
+        priority=job.priority,
+        preemptible=job.preemptible,
+        **request._asdict(),
+    )
+    copy_submission(queue.folder, job.run, entry.run)
+    queue.add(entry)
+    return entry
+
+
+def withdraw(queue: Queue, entry: Entry, now_s: float) -> None:
+    """Cancel a run that adds nodes. If it has never started, it leaves no record."""
+    queue.set_desired_state(entry.run, DesiredState.CANCEL, now_s)
+    if entry.status is Status.WAITING and not entry.changed_s:
+        queue.change(entry.run, status=Status.CANCELLED)
+        with queue.remove_on_success(entry.run):
+            get_submission_path(queue.folder, entry.run).unlink(missing_ok=True)
+
+
+def _build_spec(job: Entry, selector: str, size: NodeSize, *, fixed: bool) -> dict[str, Any]:
+    command = job.spec["command"]
+    labels = parse_pool_labels(selector)
+    gpu_type = labels.pop(GPU_TYPE, None)
+    ray_job = {key: value for key, value in command["ray"].items() if key in ("grows", "idle_s")}
+    if fixed:
+        ray_job["idle_s"] = None
+    node = {"cpu": size.node.cpu, "gpu": size.node.gpu, "memory_gb": size.node.memory_gb}
+    return {
+        "behavior": BEHAVIOR,
+        "state": job.spec["state"],
+        "command": {
+            **{key: value for key, value in command.items() if key in ("grace_s", "resumes", "load_s")},
+            "args": ["ray", "start"],
+            "workers": size.nodes,
+            "silence_s": None,
+            "ray": {**ray_job, "joins": job.run},
+        },
+        "resources": {
+            "per_worker": {**node, "gpu_type": gpu_type, "labels": labels},
+            "placement": "spread" if size.is_spread else "pack",
+        },
+        "environment": job.spec.get("environment", {}),
+        "tracking": {"enabled": False},  # the job's processes log to its own MLflow run
+    }
