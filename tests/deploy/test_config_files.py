@@ -55,6 +55,14 @@ def test_compose_publishes_the_controller_and_binds_mlflow_to_loopback(compose: 
     assert [port["host_ip"] for port in ports["mlflow"]] == ["127.0.0.1"]
 
 
+def test_compose_publishes_the_address_for_ray_jobs_on_request() -> None:
+    files = ("-f", DEPLOY / "compose.yaml", "-f", DEPLOY / "compose.ray-jobs.yaml")
+    done = run("docker-compose", *files, "config", **dict.fromkeys(SECRETS, "secret"))
+    controller = yaml.safe_load(done.stdout)["services"]["controller"]
+    assert [*controller["entrypoint"], *controller["command"]] == ["ripieno-controller", "--ray-jobs=0.0.0.0:7303"]
+    assert [port["published"] for port in controller["ports"]] == ["7300", "7303"]
+
+
 def test_compose_pins_images_and_monitors_all_long_running_services(compose: Mapping[str, Any]) -> None:
     for name, service in compose["services"].items():
         assert re.search(r":\d+\.\d+", service["image"]), name

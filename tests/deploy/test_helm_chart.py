@@ -28,6 +28,7 @@ LARGE = {
     "imagePullSecrets": [{"name": "registry"}],
     "ray": {"resources": {"cpu": 8, "memory": "64Gi", "nvidia.com/gpu": 1}, "pod": {"tolerations": [{"key": "gpu"}]}},
     "mlflow": {"enabled": True},
+    "rayJobs": {"enabled": True},
     "ui": {"enabled": True, "ingress": {"host": "ripieno.example", "tlsSecret": "tls"}},
 }
 EXTERNAL_RAY = {"ray": {"address": "ray.example:6379"}}
@@ -124,6 +125,15 @@ def test_every_volume_and_claim_of_a_pod_exists_and_no_container_is_root(values:
         assert {mount["name"] for each in spec["containers"] for mount in each["volumeMounts"]} == set(volumes)
         claimed = [volume.get("persistentVolumeClaim", {}).get("claimName") for volume in volumes.values()]
         assert set(claimed) - {None} <= claims
+
+
+def test_ray_jobs_reach_the_controller_only_if_they_are_turned_on() -> None:
+    controller = find_pods(LARGE)["controller"]["containers"][0]
+    assert controller["args"] == ["--share", "ann=3", "--ray-jobs=0.0.0.0:7303"]
+    assert {"name": "ray-jobs", "containerPort": 7303} in controller["ports"]
+    exposing = {document["kind"] for document in rendered(LARGE) if "ray-jobs" in str(document)}
+    assert exposing == {"Deployment", "Service", "NetworkPolicy"}
+    assert "ray-jobs" not in str(rendered({}))
 
 
 def test_an_external_ray_cluster_is_used_and_none_is_created() -> None:

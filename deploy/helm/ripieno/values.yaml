@@ -40,6 +40,9 @@ service:                   # the controller's endpoint: port 7300, gRPC with its
   type: ClusterIP          # use LoadBalancer for access from outside Kubernetes
   annotations: {}
 
+rayJobs:                   # Ray's Jobs API on port 7303 of that Service, with TLS, for `ray job submit` into the queue
+  enabled: false
+
 ui:                        # the web UI, as the Service NAME-ui; users sign in with their access file
   enabled: false
   ingress:

@@ -12,7 +12,11 @@ topologySpreadConstraints:
 containers:
   - name: controller {{- include "ripieno.container" . | nindent 4 }}
     command: [ripieno-controller]
-    args: {{- toYaml .Values.controller.options | nindent 6 }}
+    {{- $options := .Values.controller.options | default list }}
+    {{- if (.Values.rayJobs).enabled }}
+    {{- $options = append $options "--ray-jobs=0.0.0.0:7303" }}
+    {{- end }}
+    args: {{- toYaml $options | nindent 6 }}
     env:
       - name: RAY_ADDRESS
         value: {{ .Values.ray.address | default (printf "%s-head-svc:6379" .Release.Name) }}
@@ -27,6 +31,9 @@ containers:
     ports:
       - {name: grpc, containerPort: 7300}
       - {name: metrics, containerPort: 7301}
+      {{- if (.Values.rayJobs).enabled }}
+      - {name: ray-jobs, containerPort: 7303}
+      {{- end }}
     startupProbe:         # the controller waits for Ray, whose image may still be pulling
       httpGet: {path: /metrics, port: metrics}
       periodSeconds: 10
@@ -103,6 +110,9 @@ spec:
     app.kubernetes.io/component: controller
   ports:
     - {name: grpc, port: 7300, targetPort: grpc}
+    {{- if (.Values.rayJobs).enabled }}
+    - {name: ray-jobs, port: 7303, targetPort: ray-jobs}
+    {{- end }}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim

@@ -26,5 +26,5 @@ spec:
       app.kubernetes.io/component: controller
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: grpc}, {port: metrics}{{ if (.Values.ui).enabled }}, {port: ui}{{ end }}]
+    - ports: [{port: grpc}, {port: metrics}{{ if (.Values.ui).enabled }}, {port: ui}{{ end }}{{ if (.Values.rayJobs).enabled }}, {port: ray-jobs}{{ end }}]
 {{- end }}
