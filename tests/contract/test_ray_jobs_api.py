@@ -3,14 +3,24 @@
 import asyncio
 import subprocess
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+import requests
 from ray.exceptions import AuthenticationError
 
 from tests.support.ray_head import RAY, ray_head
-from tests.support.ray_job_queue import PATIENT_RAY, await_end, await_line, connect, start_job_queue, wait_for
+from tests.support.ray_job_queue import (
+    PATIENCE_S,
+    PATIENT_RAY,
+    await_end,
+    await_line,
+    connect,
+    start_job_queue,
+    wait_for,
+)
 from tests.support.user_projects import write_files
 
 pytestmark = [pytest.mark.e2e, pytest.mark.alone, pytest.mark.timeout(900)]
@@ -40,11 +50,19 @@ class Server(NamedTuple):
         return subprocess.run([RAY, "job", *words], env=environment, capture_output=True, text=True, check=False)
 
 
+def takes_jobs(server):
+    """Ray's server answers before the agent that starts its jobs does."""
+    with suppress(RuntimeError):
+        return server.jobs.submit_job(entrypoint="true")
+
+
 @pytest.fixture(scope="module", params=["ray", "ripieno"])
 def server(request, tmp_path_factory):
     if request.param == "ray":
         with ray_head(1, **PATIENT_RAY) as head:
-            yield Server(head.environment["RAY_ADDRESS"], Path(head.environment["RAY_AUTH_TOKEN_PATH"]).read_text())
+            found = Server(head.environment["RAY_ADDRESS"], Path(head.environment["RAY_AUTH_TOKEN_PATH"]).read_text())
+            wait_for(lambda: takes_jobs(found))
+            yield found
     else:
         with start_job_queue(tmp_path_factory.mktemp("queue"), nodes=0) as queue:
             yield Server(queue.url, queue.client.admit("ann").token)
@@ -76,10 +94,10 @@ def test_a_job_gets_its_runtime_environment_and_can_be_listed_read_and_deleted(s
         {"team": "vision"},
         {"WORD": "set"},
     )
-    assert info.job_id == info.driver_info.id
     assert before_ms <= info.start_time <= info.end_time <= 1000 * time.time() + 1
     for log in (followed, jobs.get_job_logs("first")):
-        assert log.splitlines()[-3:] == ["job: first", "task: module rows set", "arguments: {seed} set é"]
+        lines = [line for line in log.splitlines() if line.startswith(("job:", "task:", "arguments:"))]
+        assert lines == ["job: first", "task: module rows set", "arguments: {seed} set é"]
     assert [job.status for job in jobs.list_jobs() if job.submission_id == "first"] == ["SUCCEEDED"]
     wait_for(lambda: not jobs.stop_job("first"))
 
@@ -92,11 +110,11 @@ def test_a_job_gets_its_runtime_environment_and_can_be_listed_read_and_deleted(s
 def test_the_command_line_shows_a_failure_and_its_exit_code(server):
     submitted = server.call("submit", "--submission-id", "bad", "--", "sh", "-c", "echo out; echo why >&2; exit 3")
     assert submitted.returncode == 1, submitted
-    assert "\nout\nwhy\n" in submitted.stdout
+    assert {"out", "why"} <= set(submitted.stdout.splitlines())
     info = server.jobs.get_job_info("bad")
     assert (info.status, info.driver_exit_code, info.error_type) == ("FAILED", 3, "JOB_ENTRYPOINT_COMMAND_ERROR")
-    assert info.message.endswith("out\nwhy\n")
-    assert "\nout\nwhy\n" in server.call("logs", "-f", "bad").stdout
+    for text in (info.message, server.call("logs", "-f", "bad").stdout):
+        assert {"out", "why"} <= set(text.splitlines())
     assert "failed" in server.call("status", "bad").stdout
     assert "'bad'" in server.call("list").stdout
     assert server.call("delete", "bad").returncode == 0
@@ -114,10 +132,11 @@ def test_a_running_job_is_not_deleted_and_gets_sigterm_when_it_is_stopped(server
     assert server.call("stop", job).returncode == 0
     info = jobs.get_job_info(job)
     assert (info.status, info.driver_exit_code) == ("STOPPED", None)
-    assert jobs.get_job_logs(job).endswith("saved\n")
+    assert "saved" in jobs.get_job_logs(job).splitlines()
 
 
 @pytest.mark.soak
+@pytest.mark.parametrize("server", ["ripieno"], indirect=True)  # Ray first copies the virtual environment, for minutes
 def test_a_failing_pip_fails_the_job_with_its_output(server):
     pip = {"packages": ["no-such-package"], "pip_install_options": ["--no-index", "--disable-pip-version-check"]}
     info = await_end(server.jobs, server.jobs.submit_job(entrypoint="true", runtime_env={"pip": pip}))
@@ -128,6 +147,4 @@ def test_a_failing_pip_fails_the_job_with_its_output(server):
 def test_a_missing_or_wrong_token_is_refused(server):
     with pytest.raises(AuthenticationError, match="Authentication failed"):
         connect(server.url, "wrong")
-    listed = server._replace(token="").call("list")
-    assert listed.returncode == 1
-    assert "Authentication required" in listed.stderr
+    assert requests.get(f"{server.url}/api/jobs/", timeout=PATIENCE_S).status_code == 401

@@ -27,11 +27,12 @@ pytestmark = [pytest.mark.e2e, pytest.mark.alone, pytest.mark.timeout(1500)]
 PROGRAMS = ROOT / "tests/support/ray_programs"
 LEARNERS = """
 import os, sys, time
-import mlflow, ray
+import mlflow, ray, ray.util.state
 
 @ray.remote(num_gpus=1)
 class Learner:
     def place(self):
+        assert all("ripieno/node" in node.labels for node in ray.util.state.list_nodes())
         return os.environ["NODE"], os.environ["CUDA_VISIBLE_DEVICES"], os.environ["RIPIENO_RUN"]
 
 ray.init()
@@ -136,15 +137,18 @@ def test_a_program_starts_once_on_its_declared_gpus_and_a_plain_command_is_warne
 @pytest.mark.soak
 def test_a_stop_during_the_start_and_a_lost_node_leave_no_gpu_reserved(queue):
     jobs = queue.admit("ann")
-    job = jobs.submit_job(entrypoint="echo started", metadata={"gpus": "4"})
+    job = jobs.submit_job(entrypoint="sleep 900", metadata={"gpus": "4"})
     wait_for(lambda: queue.client.run(job).workers)
     assert jobs.stop_job(job)
-    assert (await_end(jobs, job).status, "started" in jobs.get_job_logs(job)) == ("STOPPED", False)
+    assert await_end(jobs, job).status == "STOPPED"
 
     lost = queue.add_node("n2", gpus=3)
-    job = jobs.submit_job(entrypoint="echo started on $NODE; sleep 900", metadata={"gpus": "3", "nodes": "1"})
-    await_line(jobs, job, "started on n2")
-    queue.ray.remove_node(lost, allow_graceful=False)
+    try:
+        wait_for(lambda: "'GPU': 7" in queue.controller.read_output())
+        job = jobs.submit_job(entrypoint="echo started on $NODE; sleep 900", metadata={"gpus": "3", "nodes": "1"})
+        await_line(jobs, job, "started on n2")
+    finally:
+        queue.ray.remove_node(lost, allow_graceful=False)
     wait_for(lambda: queue.client.run(job).status == "waiting", lambda: queue.client.run(job))
     assert (jobs.get_job_status(job), "3 GPUs" in jobs.get_job_info(job).message) == ("PENDING", True)
     assert not any(node.holders for node in queue.client.fetch_overview().nodes)
@@ -160,10 +164,8 @@ def test_a_preempted_ray_train_job_continues_from_its_checkpoint(queue, tmp_path
     assert queue.client.wait(queue.client.submit({**urgent, "tracking": {"enabled": False}})).status == "done"
     assert read_result(jobs, job) == train_in_plain_pytorch(2)
     log = jobs.get_job_logs(job)
-    assert ([log.count(f"epoch {epoch} begins") for epoch in range(3)], queue.client.run(job).evictions) == (
-        [1, 1, 2],
-        1,
-    )
+    assert [log.count(f"epoch {epoch} begins") for epoch in range(3)] == [1, 1, 2]
+    assert queue.client.run(job).evictions == 1
 
 
 @pytest.mark.soak

@@ -112,10 +112,11 @@ def _launch(node: RayNode, head: HeadAccess, session: Path, stack: ExitStack) ->
         "--max-worker-port=0",
         *_list_resource_options(node),
     ]
+    environment = os.environ | {"RAY_ADDRESS": head.address}  # or workers must guess among the host's clusters
     if not node.is_head:
         mode = "loopback" if is_loopback(node) else "network"
         command = make_node_command("join", str(session), mode, f"--address={head.address}", *options)
-        return RayProcess(stack.enter_context(SupervisedCommand(command)), name, "")
+        return RayProcess(stack.enter_context(SupervisedCommand(command, env=environment)), name, "")
     dashboard_port = hold_port()
     options += [
         "--head",
@@ -127,7 +128,7 @@ def _launch(node: RayNode, head: HeadAccess, session: Path, stack: ExitStack) ->
         f"--ray-client-server-port={hold_port()}",
         f"--temp-dir={session}",
     ]
-    environment = os.environ | {"DASHBOARD_METRIC_PORT": str(hold_port())}
+    environment["DASHBOARD_METRIC_PORT"] = str(hold_port())
     process = SupervisedCommand([sys.executable, "-P", "-m", "ray.scripts.scripts", "start", *options], env=environment)
     return RayProcess(stack.enter_context(process), name, f"http://{node.address}:{dashboard_port}")
 

@@ -25,7 +25,7 @@ def loop():
     trained = torch.nn.parallel.DistributedDataParallel(model)
     for epoch in range(first, 4):
         if not rank:
-            print(f"epoch {epoch} begins")
+            os.write(1, f"epoch {epoch} begins\n".encode())  # Ray Train may show a print twice
         while epoch == 2 and GATE and not Path(GATE[0]).exists():
             time.sleep(0.2)
         with note_gpus():
