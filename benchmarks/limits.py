@@ -288,6 +288,12 @@ GOALS = (
           select("p99, ms", {"jobs and GPUs": 10_000}, policy=("fifo", "backfill", "las", "goodput")), "≤", 50),
     Check("scheduler", "`goodput` with unknown durations at load 1.5: completion time over Pollux's",
           select("of Pollux's", load=1.5, policy="goodput, durations unknown"), "≤", 0.985),
+    Check("controller_load", "A queued Ray job: time to its first line over that of `ray start` and `ray job submit`",
+          divide("first line, s", "system", "ray job submit to the controller", "ray start, then ray job submit"),
+          "≤", 1.2),
+    Check("controller_load", "1,000 waiting Ray jobs: processes that they start",
+          select("new processes", {"waiting jobs": 1000}), "≤", 0),
+    Check("controller_load", "The same jobs: added memory, MB", select("added, MB", {"waiting jobs": 1000}), "≤", 100),
     Check("scalability", "Cost per item of a loop, such as a searcher's trials: at its largest size over its smallest",
           select("growth"), "≤", 1.5),
 )

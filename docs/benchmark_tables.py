@@ -562,6 +562,12 @@ TABLES: Mapping[str, Callable[[], str]] = {
          "Per running run, MiB": "data_mib", "For 100 runs, GiB": "GiB for 100"},
         having="GiB for 100",
     ),
+    "controller_ray_jobs": Table(
+        "controller_load --part ray_jobs", "controller_ray_jobs",
+        {"Commands": lambda row: row["system"], "First line, s": with_range("first line, s")},
+        having="system",
+        remark="{waiting jobs} waiting jobs start {new processes} processes, and add {added, MB} MB.",
+    ),
     "controller_ui": Table(
         "controller_load --part ui", "controller_ui",
         {"Page": "page", "Size": "size", "First visit, s": "first_s", "All read, s": "read_s",

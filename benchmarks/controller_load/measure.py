@@ -36,8 +36,12 @@ def measure(quick: bool, part: str = "") -> Report:
         from benchmarks.controller_load.web_ui import measure_web_ui
 
         return measure_web_ui(*((1000, 1) if quick else (10_000, 3)))
+    if part == "ray_jobs":
+        from benchmarks.controller_load.ray_jobs import measure_ray_jobs
+
+        return measure_ray_jobs(*((1, 100) if quick else (5, 1000)))
     if part:
-        sys.exit(f"unknown part {part!r}; the parts are memory and ui")
+        sys.exit(f"unknown part {part!r}; the parts are memory, ui and ray_jobs")
     return measure_load(CLIENTS, 1500 if quick else 10_000)
 
 
