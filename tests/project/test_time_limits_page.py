@@ -52,6 +52,7 @@ SCHEDULER_AND_SIMULATORS = re.compile(
 NOT_LIMITS = {
     *("messages.NO_TIMEOUT_S", "rank_connections.NO_TIMEOUT"),  # they stand for none
     *("admin_service.MAX_DAYS", "federated_site_commands.MAX_DAYS", "round_observer.MAX_WAIT_S"),  # bounds of arguments
+    "job_request.MAX_GRACE_S",  # a bound of a job's variable
     *("server.CACHE_S", "minimal_ray_node.IDLE_WORKER_S"),  # caches
     "trial_executor.LONGEST_WAIT_S",  # one turn of a loop
     "key_and_certificate_generation.BACKDATED",
