@@ -40,6 +40,7 @@ def measure_ray_jobs(repetitions: int, waiting: int) -> Report:
         (folder / "project/job.py").write_text(f"print({FIRST_LINE!r})")
         environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
         environment |= {"HOME": name, "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "RAY_AUTH_MODE": "token"}
+        environment["PATH"] = f"{Path(RAY).parent}{os.pathsep}{environment['PATH']}"
         environment |= {"RAY_AUTH_TOKEN": secrets.token_hex(32), "MLFLOW_DISABLE_TELEMETRY": "true"}
         with _start_controller(folder, environment) as (controller, url):
             token = Client(folder / "runs").admit("ann").token

@@ -1,6 +1,7 @@
 """Ray's own client gets the same from Ray's Jobs server and from the controller. CI runs it with each supported Ray."""
 
 import asyncio
+import os
 import subprocess
 import time
 from contextlib import suppress
@@ -59,7 +60,7 @@ def takes_jobs(server):
 @pytest.fixture(scope="module", params=["ray", "ripieno"])
 def server(request, tmp_path_factory):
     if request.param == "ray":
-        with ray_head(1, **PATIENT_RAY) as head:
+        with ray_head(1, PATH=f"{Path(RAY).parent}:{os.environ['PATH']}", **PATIENT_RAY) as head:
             found = Server(head.environment["RAY_ADDRESS"], Path(head.environment["RAY_AUTH_TOKEN_PATH"]).read_text())
             wait_for(lambda: takes_jobs(found))
             yield found
