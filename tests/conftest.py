@@ -64,6 +64,12 @@ def _forget_project_folders(tmp_path_factory):
     sys.path[:] = [folder for folder in sys.path if folder in before or not str(folder).startswith(projects)]
 
 
+@pytest.fixture
+def monkeypatch(_forget_project_folders: None, monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
+    """Undo the patches before the projects are forgotten, since `syspath_prepend` puts back the path that it found."""
+    return monkeypatch
+
+
 @pytest.fixture(autouse=True, scope="module")
 def _reset_log_level(request: pytest.FixtureRequest) -> None:
     """`capture_logs` keeps the level that an earlier file's command has set, and would miss the events below it."""
