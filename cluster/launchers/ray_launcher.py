@@ -9,6 +9,7 @@ import sys
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Mapping, Sequence, Set
+from concurrent import futures
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import cache, partial
@@ -69,6 +70,9 @@ PREEMPT_AFTER_S = 2.0
 
 CLOSE_S = 2.0
 """Time that members get to exit before they are killed."""
+
+OUTPUT_S = 5.0
+"""Further time for the actors of killed members to deliver their last output. Actors run at a low priority."""
 
 GRANT_S = 0.05
 """Time in which a Ray on this machine grants free resources."""
@@ -224,7 +228,8 @@ class RayLauncher:
             self._thread.join(10 * POLL_S)
             if started := [call_ref for call_ref, launch in self._running.items() if launch.get_nodes()]:
                 grace_s = max(launch.allocation.member.grace_s for launch in self._running.values())
-                ray.wait(started, num_returns=len(started), timeout=CLOSE_S + grace_s)
+                _, unfinished = ray.wait(started, num_returns=len(started), timeout=CLOSE_S + grace_s)
+                self._kill_processes(unfinished)
             self._report_hidden_gpus()
             for launch in self._running.values():
                 launch.kill()
@@ -233,6 +238,12 @@ class RayLauncher:
             self._thread = None
         self._stack.close()
         _reenter_working_directory()
+
+    def _kill_processes(self, call_refs: Sequence[Any]) -> None:
+        """Kill the processes of these launches, and wait for their actors, which hold what they have printed."""
+        for launch in filter(None, map(self._running.get, call_refs)):
+            launch.actors[0].send_signal.remote(launch.id, signal.SIGKILL)
+        futures.wait([call_ref.future() for call_ref in call_refs], OUTPUT_S)
 
     def _await_checks(self, checks: Mapping[str, Any]) -> None:
         """Wait until these members' nodes have connected to the engine. Raises EngineUnreachable."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import select
 import time
 from collections.abc import Callable
 from threading import Condition, Thread
@@ -43,13 +44,14 @@ class OutputRelay:
 
     def __init__(self, send: Callable[[bytes], bool], finish: Callable[[], None]) -> None:
         self._send, self._finish = send, finish
-        reading, self.descriptor = os.pipe()
+        self._reading, self.descriptor = os.pipe()
+        os.set_blocking(self._reading, False)
         self._changed = Condition()
         self._waiting = bytearray()
         self._skipped_bytes = 0
         self._credit_bytes, self._credited_s = float(BURST_BYTES), time.monotonic()
-        self._ended = self._closed = self._stalled = False
-        self._reader = Thread(target=self._read, args=(reading,), name="output reader", daemon=True)
+        self._ended = self._closed = self._stalled = self._is_pipe_closed = False
+        self._reader = Thread(target=self._read, name="output reader", daemon=True)
         self._sender = Thread(target=self._forward, name="output sender", daemon=True)
         self._reader.start()
         self._sender.start()
@@ -61,20 +63,35 @@ class OutputRelay:
             os.close(self.descriptor)
             self._reader.join(EOF_S)
             with self._changed:
+                if not self._is_pipe_closed:  # on a busy machine, the reader may not have had its turn
+                    self._read_chunk()
                 self._ended = True
                 self._changed.notify_all()
             self._sender.join(DELIVERY_S)
 
-    def _read(self, descriptor: int) -> None:
-        with open(descriptor, "rb", buffering=0) as pipe:
-            while not self._ended and (chunk := pipe.read(CHUNK_BYTES)):
-                with self._changed:
-                    self._waiting += chunk
-                    self._changed.notify_all()
-                    if len(self._waiting) > 2 * BACKLOG_BYTES and not self._wait_for_sender():
-                        self._skip_oldest()
-                if self._skipped_bytes:
-                    time.sleep(FLOOD_PAUSE_S)
+    def _read(self) -> None:
+        poll = select.poll()
+        poll.register(self._reading, select.POLLIN)
+        while poll.poll():
+            with self._changed:
+                if self._ended or not self._read_chunk():
+                    self._is_pipe_closed = True
+                    os.close(self._reading)
+                    return
+                if len(self._waiting) > 2 * BACKLOG_BYTES and not self._wait_for_sender():
+                    self._skip_oldest()
+            if self._skipped_bytes:
+                time.sleep(FLOOD_PAUSE_S)
+
+    def _read_chunk(self) -> bool:
+        """Move the pipe's contents to the backlog, and return False at its end. Hold the lock."""
+        try:
+            chunk = os.read(self._reading, CHUNK_BYTES)
+        except BlockingIOError:
+            return True
+        self._waiting += chunk
+        self._changed.notify_all()
+        return bool(chunk)
 
     def _wait_for_sender(self) -> bool:
         """Return True once the backlog has room, or False at once if the rate or the receiver prevents that."""

@@ -1,13 +1,15 @@
 """What launched processes print reaches the run's folder and the terminal, bounded and without secrets."""
 
 import json
+import os
 import threading
 
+import psutil
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.cluster.launchers import Member
+from ripieno.cluster.launchers import Member, RayLauncher, ray_launcher
 from ripieno.cluster.log_streaming import OUTPUT_ENV, OutputConnection, stdout_forwarding
 from ripieno.cluster.log_streaming.line_splitting import MAX_LINE_CHARS, LineSplitter
 from ripieno.cluster.log_streaming.log_sender import SYNC, TEXT
@@ -19,6 +21,7 @@ from ripieno.orchestrator.runs.lifecycle.worker_log_collection import RunOutput
 from ripieno.orchestrator.runs.terminal.worker_output_filter import TAIL_LINES, TERMINAL, OutputEcho
 from ripieno.testing.local_launcher import LocalProcesses
 from tests.support.forked_command import Command
+from tests.support.remote_worker import wait_until
 
 SECRET = "s3cr3t/'value"
 
@@ -80,6 +83,37 @@ def test_a_receiver_that_is_unreachable_does_not_block_the_writer(monkeypatch):
     reachable.set()
     pipe.close()
     assert b"".join(received).endswith(b"line\nlast\n")
+
+
+def test_the_last_lines_arrive_although_the_reader_is_starved(monkeypatch):
+    turn, received, read = threading.Event(), [], stdout_forwarding.OutputRelay._read
+    monkeypatch.setattr(stdout_forwarding, "EOF_S", 0.01)
+    monkeypatch.setattr(stdout_forwarding.OutputRelay, "_read", lambda relay: turn.wait() and read(relay))
+    pipe = stdout_forwarding.OutputRelay(lambda chunk: not received.append(chunk), lambda: None)
+    os.write(pipe.descriptor, b"last\n")
+    pipe.close()
+    turn.set()
+    assert received == [b"last\n"]
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")  # Ray's own
+def test_the_last_lines_arrive_although_the_actor_is_starved_when_the_run_ends(tmp_path, ray_cluster, monkeypatch):
+    monkeypatch.setattr(ray_launcher, "CLOSE_S", 0.1)
+    monkeypatch.setattr(ray_launcher, "OUTPUT_S", 60.0)
+    launcher, pid_file = RayLauncher(ray_cluster), tmp_path / "pid"
+    with RunOutput(RunFolder(tmp_path)) as output:
+        entry = "tests.support.printing_entry_points:print_when_told"
+        member = Member("worker-0", entry, str(pid_file), environment=output.get_environment(), restarts=0)
+        launcher.set_members([member], Deaths())
+        wait_until(lambda: pid_file.exists() and launcher.get_node_id("worker-0"), 200)
+        actor = psutil.Process(int(pid_file.read_text()))
+        actor.suspend()
+        pid_file.unlink()
+        wait_until(pid_file.exists, 200)
+        threading.Timer(1.0, actor.resume).start()
+        launcher.close()
+    assert "(worker-0) last\n" in (tmp_path / "output.log").read_text()
 
 
 def test_a_sender_without_the_secret_is_rejected(tmp_path):
