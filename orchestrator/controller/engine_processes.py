@@ -64,12 +64,13 @@ STARTED_S = 0.02  # tolerance when comparing process creation times
 ENTRY = "ripieno.orchestrator.cli.forkserver_entry_point:command"
 
 MODULES = (
-    *WORKERS,
     "ripieno.orchestrator.cli.foreground_run",
-    "ripieno.orchestrator.runs.preflight.dry_run",
     "ripieno.orchestrator.runs.preflight.locate_spec",
     "ripieno.orchestrator.runs.preflight.source_run_code",
     "ripieno.orchestrator.runs.lifecycle.start_and_resume",
+    "ripieno.orchestrator.tracking.user_log_upload",
+    *WORKERS,  # after what every engine uses, which then lies on fewer pages
+    "ripieno.orchestrator.runs.preflight.dry_run",
     "ripieno.orchestrator.runtime.workers.in_process_task_loading",
     "ripieno.orchestrator.runs.html_report",
     "ripieno.orchestrator.tracking.model_upload",

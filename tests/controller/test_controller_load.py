@@ -56,15 +56,16 @@ def test_the_standby_takes_over_and_every_run_is_done_once():
     assert failover["takeover_s"] <= 30
 
 
-def test_engines_that_are_forked_from_the_controllers_server_draw_different_ray_ids():
+def test_engines_that_are_forked_from_the_controllers_server_draw_different_ray_ids_and_keys():
     """With equal object IDs, engines that connect at the same time crash in Ray's object store."""
     script = f"""
 import os, ray, {", ".join(MODULES)}
+from ripieno.cluster.worker_connections.self_signed_certificate import make_certificate
 for _ in range(2):
     if not os.fork():
-        print(ray.ObjectRef.from_random().hex(), flush=True)
+        print(ray.ObjectRef.from_random().hex(), make_certificate("engine")[0].hex(), flush=True)
         os._exit(0)
     os.wait()
 """
-    first, second = subprocess.check_output([sys.executable, "-c", script], text=True).split()[-2:]
-    assert first != second
+    lines = subprocess.check_output([sys.executable, "-c", script], text=True).splitlines()[-2:]
+    assert len({word for line in lines for word in line.split()}) == 4
