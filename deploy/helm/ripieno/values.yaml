@@ -19,7 +19,7 @@ controller:
   replicas: 1              # 2 adds a standby, which needs the Secret's `database`. The standby is never Ready, so
                            # do not pass --wait to Helm.
   options: []              # options of `ripieno controller`, such as [--share, ann=3]
-  resources:               # holds 100 running runs: 1.2 GiB, plus about 68 MiB for each run's main process (engine).
+  resources:               # holds 100 running runs: 1.2 GiB, plus about 58 MiB for each run's main process (engine).
                            # Large models and environment.packages need more; see "Sizing" on the manual's
                            # controller page. --engines-on-ray moves the engines to Ray's workers.
     requests: {cpu: 2, memory: 8Gi}
