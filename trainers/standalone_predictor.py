@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 from io import BytesIO
@@ -462,8 +463,12 @@ class Predictor:
         elif self.kind != "tensors":
             self.tokenizer = import_module("transformers").AutoTokenizer.from_pretrained(folder)
 
-    def get_raw_model(self) -> Predictor:
-        return self
+    def get_raw_model(self) -> Any:
+        return self.model if self.takes_only_arrays else self
+
+    @property
+    def takes_only_arrays(self) -> bool:
+        return self.kind == "table" and not self.columns
 
     @torch.no_grad()
     def predict(self, model_input: Any, params: Mapping[str, Any] | None = None) -> Any:
@@ -513,7 +518,7 @@ class Predictor:
             is_named = False
         else:
             is_named = isinstance(given, Mapping) or not len(given) or isinstance(given[0], Mapping)
-        if is_named and self.interface.get("prepared_by"):
+        if is_named and (self.interface.get("prepared_by") or self.takes_only_arrays):
             raise ValueError(f"{self.interface['warning']} Pass the result as an array.")
         if is_named:
             return None
@@ -533,14 +538,18 @@ class Predictor:
         """Return the input with the module's dtype, or None if it lists the raw values of the only column."""
         dtype = np.dtype(self.interface["array_dtype"])
         shape = self.interface["array_shape"]
-        expected = f"pass a table with the columns {self.columns}, or an array of {dtype} with the shape {shape}"
+        table = f"a table with the columns {self.columns}, or " if self.columns else ""
+        expected = f"pass {table}an array of {dtype} with the shape {shape}"
         is_frame = hasattr(given, "columns")
         has_array_cells = is_frame and given.shape[1] == 1
         try:
             array = np.array(given.iloc[:, 0].tolist() if has_array_cells else given)
         except ValueError:
             raise ValueError(f"the input's rows have different lengths; {expected}") from None
-        if has_array_cells and -1 not in shape[1:] and array.size == len(array) * np.prod(shape[1:]):
+        if is_frame and array.dtype == object and all(column.kind in "biuf" for column in given.dtypes):
+            array = given.to_numpy(float, na_value=np.nan)  # of mixed or nullable types
+        has_flat_rows = has_array_cells or (is_frame and self.takes_only_arrays)
+        if has_flat_rows and -1 not in shape[1:] and array.size == len(array) * np.prod(shape[1:]):
             array = array.reshape(len(array), *shape[1:])
         is_only_column = not is_frame and len(self._list_column_names()) == 1 and not self.interface.get("prepared_by")
         if is_only_column and array.ndim == 1 and len(shape) > 1:
@@ -706,7 +715,10 @@ class _ServedPredictor(Predictor):
 def _load_pyfunc(folder: str, model_config: Mapping[str, Any] | None = None) -> Predictor:
     """Load the model, on the `device` of a table model's configuration if it has one. MLflow calls this."""
     predictor = _ServedPredictor(folder)
-    if device := (model_config or {}).get("device"):
+    device = (model_config or {}).get("device")
+    if predictor.takes_only_arrays and not device:  # as in MLflow's PyTorch flavor
+        device = os.environ.get("MLFLOW_DEFAULT_PREDICTION_DEVICE") or ("cuda" if torch.cuda.is_available() else None)
+    if device:
         predictor.model.to(device)
         predictor.device = device
     return predictor

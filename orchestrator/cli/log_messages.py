@@ -47,6 +47,7 @@ SENTENCES = {
     "code_changed": "{files} changed since the run's code was recorded, so this start uses version {version}",
     "code_copied_in_part": "{folder} has too much code, so the run keeps only {files} files and reads the others where "
     "they are. Start from the project's own folder",
+    "code_withheld": "{reason}",
     "code_not_recorded": "could not record the command's code",
     "source_code_changed": "{files} changed since the training of {runs}",
     # files

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -12,6 +13,9 @@ from ripieno.orchestrator.cli.shared_options import RUNS, RunName, State
 from ripieno.orchestrator.engine.storage.run_lookup import NoSuchRun
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.errors import OrderRefused
+
+if TYPE_CHECKING:
+    from ripieno.orchestrator.engine.core.messages import Order
 
 Finish = Annotated[bool, typer.Option("--finish", help="Stop all trials, and deliver the best so far.")]
 NoConfirm = Annotated[bool, typer.Option("--no-confirm", help="With --finish, also skip search.confirm.")]
@@ -43,7 +47,7 @@ def steer(
     state: State = RUNS,
 ) -> None:
     """Finish a search early, change its budget, stop a trial or add one."""
-    from ripieno.orchestrator.runs.lifecycle.order_sending import build_order, format_options, send_order
+    from ripieno.orchestrator.runs.lifecycle.order_sending import build_order, format_options
 
     if len(stop_trial or ()) > 1 or len(add or ()) > 1:
         raise OrderRefused("--stop-trial and --add take one trial at a time. Repeat the command for the others.")
@@ -56,8 +60,15 @@ def steer(
         add=_parse_config(add[0]) if add else None,
     )
     forward_if_remote("steer", [run], state, None, format_options(order))
+    print(send_local_order(run, state, order))
+
+
+def send_local_order(run: str, state: Path, order: Order) -> str:
+    """Like `send_order`, and refuse a search that still waits in the state folder's queue."""
+    from ripieno.orchestrator.runs.lifecycle.order_sending import send_order
+
     try:
-        print(send_order(run, state, order))
+        return send_order(run, state, order)
     except NoSuchRun:
         if (queued := find_submitted(run, state, quiet=True)) is None:
             raise

@@ -21,7 +21,12 @@ from ripieno.orchestrator.tracking.mlflow_run import MlflowRun, lock_database
 from ripieno.orchestrator.tracking.mlflow_searches import find_final_model, iter_versions
 from ripieno.orchestrator.tracking.model_linking import describe_run_artifact
 from ripieno.orchestrator.tracking.request_timeouts import LONGEST_TIMEOUT_S, extend_timeout
-from ripieno.orchestrator.tracking.unity_catalog_rules import adapt_tag_key, adapt_tags, describe_refused_name
+from ripieno.orchestrator.tracking.unity_catalog_rules import (
+    ARRAY_SCHEMA,
+    adapt_tag_key,
+    adapt_tags,
+    describe_refused_name,
+)
 from ripieno.trainers.model_interface import flatten_names
 
 RUN, ALIAS, INPUTS = "ripieno.run", "ripieno.alias", "ripieno.inputs"
@@ -116,6 +121,9 @@ def _complete_signature(mlmodel: Model) -> bool:
     outputs = signature and signature.outputs
     if inputs and outputs:
         return False
+    for flavor in mlmodel.flavors.values():
+        if ARRAY_SCHEMA in flavor:
+            inputs = Schema.from_json(flavor[ARRAY_SCHEMA])
     columns = dict.fromkeys(flatten_names((mlmodel.metadata or {}).get("columns") or ()))
     specs = [ColSpec(AnyType(), name) for name in columns]
     if specs and signature and signature.params:  # a chat model; MLflow drops the columns that are not declared

@@ -18,6 +18,7 @@ from mlflow.types import ColSpec, Schema, TensorSpec
 from mlflow.types.schema import AnyType
 from torch import Tensor, nn
 
+from ripieno.orchestrator.tracking.unity_catalog_rules import ARRAY_SCHEMA
 from ripieno.trainers.model_interface import ModelInterface, flatten_names
 from ripieno.trainers.standalone_predictor import GRAPH_FILE
 from ripieno.trainers.tasks.example_model_inputs import Call
@@ -29,13 +30,21 @@ EXAMPLE, SERVED = "input_example.json", "serving_input_example.json"
 
 
 def export_traced(
-    model: nn.Module, calls: Sequence[Call], folder: Path, logged: LoggedModel, interface: ModelInterface | None = None
+    model: nn.Module,
+    calls: Sequence[Call],
+    folder: Path,
+    logged: LoggedModel,
+    interface: ModelInterface | None = None,
+    *,
+    converts_floats: bool = False,
 ) -> None:
     """Write the model in MLflow's layout, load it again, and check it on all `calls` and on a single sample.
 
     The result contains no pickle and loads without the user's code. The batch dimension is dynamic, as are the length
     of token ids and every dimension in which the calls differ. A model with a single tensor input and output also gets
-    the `mlflow.pyfunc` flavor. For a table's `interface`, that flavor also takes the raw columns.
+    the `mlflow.pyfunc` flavor. For a table's `interface`, that flavor also takes the raw columns. With
+    `converts_floats`, it takes any numbers for an input of floats. MLflow would refuse those that differ from the
+    signature's type, so the signature then has no inputs.
 
     `mlflow.pytorch.save_model` writes the same files, but takes several seconds longer: it imports Lightning and scans
     all installed packages.
@@ -62,6 +71,11 @@ def export_traced(
         else:
             save_interface(interface, folder / DATA)
         mlmodel.signature = make_column_signature(interface, named=not takes_array)
+        add_predictor(mlmodel, folder, DATA, {"device": None})
+    elif takes_array and converts_floats and (spec := inputs.inputs[0]).type.kind == "f":
+        save_interface(ModelInterface(kind="table"), folder / DATA, spec.type.name, spec.shape)
+        mlmodel.signature = ModelSignature(None, mlmodel.signature.outputs)
+        mlmodel.flavors[FLAVOR][ARRAY_SCHEMA] = inputs.to_json()
         add_predictor(mlmodel, folder, DATA, {"device": None})
     elif takes_array:
         mlflow.pyfunc.add_to_model(

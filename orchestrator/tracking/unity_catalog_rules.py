@@ -15,6 +15,9 @@ from ripieno.orchestrator.engine.storage.mlflow_uris import (
     is_unity_catalog,
 )
 
+ARRAY_SCHEMA = "array_schema"
+"""The key, in a model's flavor, of the inputs that its signature leaves out. Unity Catalog needs them there."""
+
 TAG_LENGTH = 256
 _LEVEL = r"[^./\x00-\x20\x7f]{1,255}"
 _NAME = re.compile(rf"{_LEVEL}\.{_LEVEL}\.{_LEVEL}")

@@ -45,10 +45,11 @@ def steer(
         ControllerUnreachable: The controller does not answer.
     """
     from ripieno.orchestrator.cli.remote_commands import may_use_local_runs, should_ask_controller
+    from ripieno.orchestrator.cli.steer_command import send_local_order
     from ripieno.orchestrator.engine.storage.uris import require_path
     from ripieno.orchestrator.runs.client.credentials_file import ControllerUnreachable
     from ripieno.orchestrator.runs.client.errors import NotSubmitted
-    from ripieno.orchestrator.runs.lifecycle.order_sending import build_order, format_options, send_order
+    from ripieno.orchestrator.runs.lifecycle.order_sending import build_order, format_options
 
     state = require_path("state", state)
     order = build_order(
@@ -60,7 +61,7 @@ def steer(
         except (NotSubmitted, ControllerUnreachable) as error:
             if access is not None or not may_use_local_runs(error, [run], state):
                 raise
-    return send_order(run, state, order)
+    return send_local_order(run, state, order)
 
 
 def _send_to_controller(run: str, options: list[str], state: Path, access: Path | str | None) -> str:

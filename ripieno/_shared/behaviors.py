@@ -354,6 +354,12 @@ allows_rough_mean_norm = _since(6)
 compares_classes_of_splits = _since(7)
 """Loading a split fails if its class names contradict those of another split, or those of its own parts."""
 
+converts_served_floats = _since(7)
+"""A model in MLflow converts an array or table of numbers to its own float type, instead of requiring that type."""
+
+keeps_secrets_from_backups = _since(7)
+"""A backup lacks the source files that Git ignores, and the secrets in the spec's command, variables and URIs."""
+
 # -- Version 7: train --------------------------------------------------------------------------------------------------
 
 follows_moving_stragglers = _since(7)

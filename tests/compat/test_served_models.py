@@ -8,15 +8,20 @@ from contextlib import chdir
 from pathlib import Path
 
 import mlflow.pyfunc
+import mlflow.pytorch
 import numpy as np
 import pandas as pd
 import pytest
 import torch
 from mlflow import MlflowException
+from mlflow.models import Model
+from mlflow.types import TensorSpec
 from torch import nn
 
 import ripieno
+from ripieno._shared.behaviors import BEHAVIOR
 from ripieno.data import ArrowData
+from ripieno.orchestrator.tracking.model_registration import _complete_signature
 from tests.support.model_routes import STILL, invoke, load_logged, run
 
 pytestmark = pytest.mark.slow
@@ -109,3 +114,42 @@ def test_named_columns_are_raw_values(models):
 def test_an_input_of_neither_form_is_refused_with_its_cause(models, given, cause):
     with pytest.raises(MlflowException, match=cause):
         models[1].predict(given)
+
+
+class Images(ripieno.Task):
+    def model(self):
+        return nn.Sequential(nn.Flatten(), nn.Linear(6, 2))
+
+    def data(self, split):
+        return torch.utils.data.TensorDataset(torch.arange(24.0).view(4, 2, 3), torch.tensor([0, 1, 0, 1]))
+
+
+@pytest.mark.parametrize("behavior", [6, BEHAVIOR])
+def test_a_plain_tasks_model_answers_as_before_and_takes_other_numbers_if_it_is_new(behavior, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    trained = run(f"{__name__}:Images", train=STILL | {"batch_size": 2}, behavior=behavior)
+    served, module = load_logged(trained), ripieno.load(trained.run).requires_grad_(False)
+    folder, images = next(tmp_path.glob("logged-*")), np.arange(12, dtype=np.float32).reshape(2, 2, 3)
+    expected = module(torch.from_numpy(images))
+    for bare in (served.get_raw_model(), mlflow.pytorch.load_model(str(folder))):
+        assert isinstance(bare, nn.Module)
+        torch.testing.assert_close(bare(torch.from_numpy(images)), expected)
+    inputs = [images, pd.DataFrame({"x": list(images.reshape(2, 6))})]
+    requests = [({key: images.tolist()}, "application/json") for key in ("inputs", "instances")]
+    if behavior == BEHAVIOR:
+        table = pd.DataFrame(images.reshape(2, 6).astype(float), columns=[*"abcdef"])
+        inputs += [images.astype(float), images.astype(int), table, table.convert_dtypes()]
+        requests += [(table.to_csv(index=False), "text/csv"), ({"dataframe_split": table.to_dict("split")},)]
+    for given in inputs:
+        answer = served.predict(given)
+        assert (type(answer), answer.dtype) == (np.ndarray, np.float32)
+        np.testing.assert_allclose(answer, expected, atol=1e-5)
+    for request in requests:
+        np.testing.assert_allclose(invoke(served, *request)["predictions"], expected, atol=1e-5)
+    for wrong in (images[:, :1], images.astype(str), {"x": images}):
+        with pytest.raises(MlflowException):
+            served.predict(wrong)
+
+    for_catalog = Model.load(str(folder))
+    _complete_signature(for_catalog)
+    assert for_catalog.signature.inputs.inputs == [TensorSpec(np.dtype("float32"), (-1, 2, 3))]

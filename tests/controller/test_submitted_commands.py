@@ -1,6 +1,5 @@
 """Submitted commands on a real controller: their working directories and code, and runs that must not start twice."""
 
-import gzip
 import json
 import os
 import re
@@ -17,6 +16,7 @@ from starlette.testclient import TestClient
 
 import ripieno
 from ripieno._shared.code_importer import SourceFiles
+from ripieno.errors import RipienoError
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.webhooks import Webhook, build_notifications
 from ripieno.orchestrator.engine.storage.code_copies import list_versions, read_copy
@@ -26,9 +26,9 @@ from ripieno.orchestrator.runs.replay.run_archive import open_bundle, write_bund
 from ripieno.orchestrator.runs.web_ui.server import Source, create_app
 from tests.support import edited_project
 from tests.support.edited_project import project  # noqa: F401
-from tests.support.forked_command import Command
+from tests.support.forked_command import Command, start_command
 from tests.support.remote_worker import wait_until
-from tests.support.user_projects import write_files
+from tests.support.user_projects import read_files, write_files
 
 pytestmark = pytest.mark.e2e
 
@@ -127,6 +127,26 @@ def test_a_run_without_requeue_fails_instead_of_starting_again_and_resumes_by_ha
     assert (client.wait(run).status, starts.read_text()) == ("done", "start\n" * 2)
 
 
+def test_a_search_that_waits_in_the_queue_cannot_be_steered_yet(state, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    client = connect(state, "finn")
+    gate = client.submit(describe("sleep", "600"))
+    search = {"workers": 1, "command": ["echo", "loss={x}"], "metric": "loss", "space": {"x": {"float": [0, 1]}}}
+    run = client.submit({"search": search, "schedule": {"after": [gate]}, "tracking": {"enabled": False}})
+    try:
+        for place in ({"state": state}, {"access": state.parent / "finn.json"}):
+            with pytest.raises(RipienoError, match=f"{run}.* not started"):
+                ripieno.steer(run, trials=3, **place)
+        words = ("steer", run, "--trials", "3", "--state", str(state))
+        with start_command(*words, output=tmp_path / "output", folder=tmp_path) as command:
+            assert (command.wait(PATIENCE_S), "not started" in command.read_output()) == (2, True)
+        assert not list(state.glob(f"{run}/orders/*"))
+    finally:
+        for name in (run, gate):
+            client.cancel(name)
+        client.wait(gate)
+
+
 def read_versions(state, run, file):
     return [SourceFiles(read_copy(version)).read(file).decode() for version in list_versions(state / run / "code")]
 
@@ -177,7 +197,10 @@ def test_replacements_keep_the_code_and_a_resume_by_hand_takes_a_fix(state):
 
 
 def test_submit_exits_with_the_code_of_its_command_and_hides_its_secrets_everywhere(state, tmp_path, monkeypatch):
-    """Not covered: the run's folder and its copy in `storage`, a literal in a tracked Python file, an unnamed value."""
+    """Not covered: the run's own folder, a literal in a tracked Python file, and a value without a telling name.
+
+    Nor, in `storage`, a Task's arguments, or a command's snapshots with `keep_journal: since_snapshot`.
+    """
     files = {
         ".gitignore": "local_keys.py\njob.json",
         "local_keys.py": "KEY = 'made-up-ignored'",
@@ -190,6 +213,7 @@ def test_submit_exits_with_the_code_of_its_command_and_hides_its_secrets_everywh
         "command": ["sh", "fit.sh", *words, "https://ann:made-up-uri@example.org/a"],
         "environment": {"variables": {"WANDB_API_KEY": "made-up-variable"}, "secrets": ["DECLARED"]},
         "tracking": {"uri": f"sqlite:///{tmp_path}/mlflow/mlflow.db", "tags": {"auth_token": "made-up-tag"}},
+        "storage": str(tmp_path / "storage"),
     }
     (tmp_path / "project/job.json").write_text(json.dumps(spec))
     connect(state, "dora")
@@ -209,6 +233,7 @@ def test_submit_exits_with_the_code_of_its_command_and_hides_its_secrets_everywh
     places = {
         "MLflow": read_files(tmp_path / "mlflow"),
         "bundle": read_files(tmp_path / "bundle"),
+        "storage": read_files(tmp_path / "storage"),
         "report": (tmp_path / "report.html").read_text(),
         "web UI": pages,
         "webhook": str([statement.compile().params for statement in notifications]),
@@ -217,12 +242,3 @@ def test_submit_exits_with_the_code_of_its_command_and_hides_its_secrets_everywh
     assert not {(place, secret) for place, text in places.items() for secret in re.findall(r"made-up-\w+", text)}
     assert [place for place, text in places.items() if "--hf_token=***" not in text] == []
     assert not [file for name in ("local_keys.py", ".env") for file in state.rglob(name)]
-
-
-def read_files(folder):
-    contents = (
-        gzip.decompress(file.read_bytes()) if file.suffix == ".gz" else file.read_bytes()
-        for file in folder.rglob("*")
-        if file.is_file()
-    )
-    return b"\n".join(contents).decode(errors="replace")

@@ -1,6 +1,7 @@
 """Runs whose project changes meanwhile. The oracle is the test loss of the delivered model, by plain PyTorch."""
 
 import json
+import re
 import shlex
 import shutil
 import sys
@@ -15,8 +16,11 @@ from torch import nn
 
 import ripieno
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
+from ripieno.cluster.runtime_environment import set_variables
 from ripieno.orchestrator.engine.storage.code_copies import copy_folders, write_scratch_copy
+from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.replay.restore_backup import fetch_run
 from ripieno.orchestrator.runtime.user_code.kept_code import use_copy
 from ripieno.orchestrator.search.trials.function_process import FunctionProcess
 from ripieno.orchestrator.search.trials.objective_loading import FunctionSource
@@ -34,7 +38,7 @@ from tests.support.edited_project import (
     set_activation,
 )
 from tests.support.forked_command import start_command
-from tests.support.user_projects import write_files
+from tests.support.user_projects import read_files, write_files
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("forked_writers")]
 UNTRACKED = {"tracking": {"enabled": False}}
@@ -120,6 +124,47 @@ def test_a_rerun_reports_other_data_and_overwrites_nothing(tmp_path):
     status, output = run_command(words, taken := write_files(tmp_path / "taken", {"kept_task.py": "mine"}))
     assert (status, "kept_task.py" in output) == (2, True), output
     assert [file.read_text() for file in taken.iterdir()] == ["mine"]
+
+
+def test_a_rerun_asks_for_a_hidden_value_and_runs_with_it(tmp_path):
+    write_files(Path.cwd(), {"kept_task.py": f"import os\nassert os.environ['API_KEY'] == 'hunter2'\n{TASK}"})
+    with set_variables({"API_KEY": "hunter2"}):
+        outcome = train("first", SPEC | {"environment": {"variables": {"API_KEY": "hunter2"}}})
+    tags = mlflow.MlflowClient(outcome.tracking_uri).get_run(outcome.mlflow_run_id).data.tags
+    words = [*shlex.split(tags["ripieno.rerun"])[1:], "--check"]
+    sys.path.remove(str(Path.cwd()))
+    status, output = run_command(words, other := write_files(tmp_path / "other", {"rows.txt": "600"}))
+    assert (status, "hunter2" in output) == (2, False), output
+    advice = re.search(r"--set (\S+)=…", output)[1]
+    status, output = run_command([*words, "--set", f"{advice}=hunter2"], other)
+    assert status == 0, output
+
+
+def test_a_backup_lacks_ignored_modules_and_a_resume_names_them_or_takes_them_from_the_project(tmp_path, monkeypatch):
+    files = FILES | {".gitignore": "kept_keys.py", "kept_keys.py": "KEY = 'hunter2'"}
+    files["kept_task.py"] = f"import kept_keys\n{TASK}"
+    original = write_files(Path.cwd(), files)
+    expected = train("whole")
+    stop, storage = StopAfter(8), tmp_path / "storage"
+    train("cut", SPEC | UNTRACKED | {"storage": str(storage)}, stop=stop, observers=[stop])
+    assert "hunter2" not in read_files(storage)
+    assert LAYERS in read_files(storage)
+
+    (elsewhere := tmp_path / "elsewhere").mkdir()
+    monkeypatch.chdir(elsewhere)
+    shutil.rmtree(original)
+    for name in ("kept_task", "kept_layers", "kept_keys"):
+        sys.modules.pop(name, None)
+    with capture_logs() as logs:
+        fetch_run(str(storage), "cut", Path("runs"))
+    assert ["kept_keys.py" in log["reason"] for log in logs if log["event"] == "code_withheld"] == [True]
+    with pytest.raises(BadInput, match=r"kept_keys\.py"):
+        resume(Path("runs/cut"), open_pool=open_inline_pool)
+    write_files(elsewhere, files)
+    sys.path.insert(0, str(elsewhere))
+    outcome = resume(Path("runs/cut"), open_pool=open_inline_pool)
+    assert outcome.weights_sha256 == expected.weights_sha256, outcome.reason
+    assert "hunter2" not in read_files(storage)
 
 
 def test_a_model_that_differs_from_the_trained_one_is_not_registered(tmp_path):

@@ -1,5 +1,6 @@
 """Users' project folders: files, Git repositories and wheels."""
 
+import gzip
 import subprocess
 import zipfile
 
@@ -37,3 +38,13 @@ def build_wheel(folder, name, source, requires=()):
         wheel.writestr(f"{info}/entry_points.txt", f"[console_scripts]\n{name} = {name}:main\n")
         wheel.writestr(f"{info}/RECORD", "")
     return file
+
+
+def read_files(folder):
+    """Return the text of all files in a folder, in which secrets can be searched."""
+    contents = (
+        gzip.decompress(file.read_bytes()) if file.suffix == ".gz" else file.read_bytes()
+        for file in folder.rglob("*")
+        if file.is_file()
+    )
+    return b"\n".join(contents).decode(errors="replace")

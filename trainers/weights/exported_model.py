@@ -33,6 +33,7 @@ def save_interface(
     With `array_dtype`, its predictor also takes the module's tensor, whose `array_shape` has -1 for any size.
     """
     fields = {
+        "columns": [],
         **json.loads(interface.to_json() or "{}"),
         "warning": interface.input_warning,
         "array_dtype": array_dtype,

@@ -1,8 +1,11 @@
 """Backup of a journal's closed segments and snapshots to remote storage, and recovery from there."""
 
+import gzip
 import json
 import re
+import zlib
 from collections.abc import Mapping
+from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
@@ -11,10 +14,14 @@ import msgspec
 import structlog
 
 from ripieno.cluster.text_sanitizing import sanitize_text
+from ripieno.orchestrator.engine.journal.record_serialization import decode, encode
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.journal.segment_file_format import Header, SegmentReader, encode_frame, encode_header
 from ripieno.orchestrator.engine.storage.file_store import Storage
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.engine.storage.storage_lease import get_fence
+from ripieno.orchestrator.engine.storage.withheld_values import find_secrets, hide_values
 from ripieno.orchestrator.errors import CopyConflict, JournalDamaged
 
 _MANIFEST = "manifest.json"
@@ -83,7 +90,7 @@ class JournalBackup:
         for name, path in local.items():
             copied = self._describe_cached(name, path)
             if manifest.get(name) != copied:
-                self._storage.write(name, [path.read_bytes()])
+                self._storage.write(name, [_read_shared(path)])
                 now[name] = copied
         if now != manifest:
             self._write_manifest(now)
@@ -148,11 +155,14 @@ class JournalBackup:
             if name not in local and not _was_discarded(name, local):
                 raise CopyConflict(name)
             if name in local and self._describe_cached(name, local[name]) != manifest[name]:
-                raise CopyConflict(name)
+                stored = self._fetch(name, manifest[name]) if _is_first(name) else None
+                if stored is None or not _is_same_start(local[name], bytes(stored)):
+                    raise CopyConflict(name)
+                self._cached[name] = manifest[name]
 
     def _describe_cached(self, name: str, path: Path) -> _ManifestEntry:
         if name not in self._cached or name.startswith("snapshot"):
-            self._cached[name] = _describe(path.read_bytes())
+            self._cached[name] = _describe(_read_shared(path))
         return self._cached[name]
 
     def _fetch(self, name: str, copied: _ManifestEntry) -> memoryview | None:
@@ -184,6 +194,38 @@ class JournalBackup:
             if self.exists():
                 _log.info("journal_copied_whole", reason=damaged.reason)
             return {}
+
+
+def _is_first(name: str) -> bool:
+    return _parse_name(name) == ("segment", 1)
+
+
+def _read_start(file: Path, data: bytes) -> tuple[Header, Started] | None:
+    """Return the content of a compressed segment that has only the first record."""
+    with suppress(OSError, EOFError, zlib.error, ValueError, msgspec.DecodeError, JournalDamaged):
+        segment = SegmentReader(file, gzip.decompress(data))
+        match [decode(payload) for payload in segment]:
+            case [Started() as started]:
+                return segment.header, started
+    return None
+
+
+def _read_shared(file: Path) -> bytes:
+    """Return a file as the storage gets it: the first record lacks the spec's secrets."""
+    data = file.read_bytes()
+    start = _read_start(file, data) if _is_first(file.name) else None
+    if start is None or not find_secrets(start[1].spec):
+        return data
+    header, started = start
+    head, seal = encode_header(header)
+    frame, _ = encode_frame(encode(started._replace(spec=hide_values(started.spec))), seal)
+    return gzip.compress(head + frame, 1, mtime=0)
+
+
+def _is_same_start(file: Path, stored: bytes) -> bool:
+    """Return whether two first segments differ only in how their secrets were hidden, as after an upgrade."""
+    own, other = _read_start(file, file.read_bytes()), _read_start(file, stored)
+    return own is not None and other is not None and own[0] == other[0] and own[1].spec_sha256 == other[1].spec_sha256
 
 
 def _describe(data: bytes | memoryview) -> _ManifestEntry:

@@ -18,7 +18,7 @@ import structlog
 
 from ripieno._shared.atomic_folder_write import write_folder_atomically
 from ripieno._shared.code_importer import COPY_SUFFIX, MANIFEST, CodeCopy, CopiedFolder, SourceFiles
-from ripieno.cluster.zip_archives import FileContent, read_content, zip_contents
+from ripieno.cluster.zip_archives import FileContent, open_archive, read_content, read_member, zip_contents
 from ripieno.orchestrator.engine.storage.git_status import (
     COMMIT_ENV,
     find_ignored,
@@ -29,6 +29,7 @@ from ripieno.orchestrator.engine.storage.git_status import (
 from ripieno.orchestrator.engine.storage.run_folder import SCRIPT_TASKS
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, sync_folder, write_durably
 from ripieno.orchestrator.engine.storage.source_listing import MAX_FILES, list_source_names
+from ripieno.orchestrator.engine.storage.uris import redact_source
 from ripieno.orchestrator.engine.storage.user_code_archive import MAX_PACKAGE_BYTES
 from ripieno.orchestrator.errors import BadInput
 
@@ -104,6 +105,32 @@ def read_copy(copy: Path, *, verify: bool = True) -> CodeCopy:
         if verify and sha256(archive).hexdigest() != digest:
             raise CodeDamaged(copy.parent, f"{digest}.zip fails its checksum")
     return stored
+
+
+def remove_private_files(copy: CodeCopy) -> CodeCopy:
+    """Return a copy without the files that Git ignores, and without the credentials in files other than Python's."""
+    folders, archives = [], {}
+    for folder in copy.folders:
+        archive = copy.archives[folder.sha256]
+        if Path(folder.path).parent.name != SCRIPT_TASKS:  # a script's task exists nowhere else
+            with open_archive(archive) as opened:
+                contents = {info.filename: read_member(opened, info) for info in opened.infolist()}
+            shared = {
+                name: content if name.endswith(".py") else content._replace(data=redact_source(name, content.data))
+                for name, content in contents.items()
+                if name not in folder.ignored
+            }
+            archive = archive if shared == contents else zip_contents(shared.items(), ZIP_STORED)
+        folders.append(folder._replace(sha256=sha256(archive).hexdigest()))
+        archives[folders[-1].sha256] = archive
+    return CodeCopy(tuple(folders), archives)
+
+
+def list_withheld_files(copy: CodeCopy, names: Iterable[str]) -> list[str]:
+    """Return the files with these import paths that `remove_private_files` has taken from a copy."""
+    present, endings = SourceFiles(copy).members, tuple(f"/{name}" for name in names)
+    ignored = (f"{folder.path}/{name}" for folder in copy.folders for name in folder.ignored)
+    return [file for file in ignored if file.endswith(endings) and file not in present]
 
 
 def find_owner(folders: Iterable[CopiedFolder], path: Path | str) -> CopiedFolder | None:

@@ -56,6 +56,11 @@ class RunFolder:
         return self.path / "resubmission.json"
 
     @property
+    def withheld(self) -> Path:
+        """The secrets that the journal of a restored run lacks; see `withheld_values`."""
+        return self.path / "withheld.json"
+
+    @property
     def code(self) -> Path:
         """The versions of the run's source files; see `code_copies`."""
         return self.path / "code"

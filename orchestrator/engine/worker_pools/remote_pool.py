@@ -15,7 +15,7 @@ import structlog
 
 from ripieno.cluster.launchers import NODE_ANSWER_S, Launcher, Member, is_self_inflicted
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.cluster.text_sanitizing import MAX_MESSAGE_CHARS, MAX_REASON_CHARS, sanitize_text
+from ripieno.cluster.text_sanitizing import MAX_MESSAGE_CHARS, MAX_REASON_CHARS, redact, sanitize_text
 from ripieno.cluster.worker_connections import Peer
 from ripieno.cluster.worker_connections.chunked_tensor_transfer import SMALL_BYTES
 from ripieno.cluster.worker_connections.federated_site_authentication import Sites
@@ -699,8 +699,9 @@ class RemotePool:
 
 
 def _sanitize_event(event: Event) -> Event:
-    """Sanitize and truncate an event's failure text, so that it is safe to journal and display."""
+    """Sanitize and truncate an event's failure text, so that it is safe to journal, back up and display."""
     if not isinstance(event, Result) or event.failure is None:
         return event
     cause, message, traceback = event.failure
-    return event._replace(failure=Failure(cause, sanitize_text(message), sanitize_text(traceback[-MAX_MESSAGE_CHARS:])))
+    texts = (redact(sanitize_text(text)) for text in (message, traceback[-MAX_MESSAGE_CHARS:]))
+    return event._replace(failure=Failure(cause, *texts))

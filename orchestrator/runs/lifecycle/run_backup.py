@@ -27,8 +27,10 @@ from ripieno.orchestrator.engine.storage.run_folder import LEASES, PARTS, RunFol
 from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.engine.storage.storage_lease import StorageLease, get_fence
 from ripieno.orchestrator.engine.storage.uris import is_object_store, join_uri, redact_credentials
+from ripieno.orchestrator.engine.storage.withheld_values import require_values
 from ripieno.orchestrator.engine.tensor_store.saved_checkpoints import locate_values
 from ripieno.orchestrator.errors import BackupIncomplete
+from ripieno.orchestrator.runs.lifecycle.backup_filter import BackupFilter
 from ripieno.orchestrator.runtime.result_files import run_id_file
 from ripieno.orchestrator.spec import Spec
 
@@ -70,6 +72,7 @@ def back_up_run(
     """Hold the run's lease in its storage, and upload on request. Exiting waits for a last upload.
 
     Raises:
+        SecretsMissing: The run was restored without them.
         RunHeldInStorage: Another engine has the run.
         CopyConflict: The storage has journal records that this folder lacks.
         StorageUnavailable: The storage failed at the start.
@@ -78,6 +81,7 @@ def back_up_run(
     if not (uri := spec.storage):
         yield Backup()
         return
+    require_values(files, spec.model_dump(mode="json"), files.run.rpartition(".")[0] if is_stage else files.run)
     record, location = read_backup_record(files), f"{socket.gethostname()}:{files.path}"
     ended = record.lease if record.location == location else ""  # its holder had the journal lock that we now have
     wait_s = OUTAGE_S if is_stage else 0.0
@@ -86,9 +90,7 @@ def back_up_run(
     )
     try:
         journal.close_segment()
-        uploader = retry_storage(
-            uri, lambda: _Uploader(uri, files, journal, lease, _list_direct_parts(spec)), wait_s, stopped
-        )
+        uploader = retry_storage(uri, lambda: _Uploader(uri, spec, files, journal, lease), wait_s, stopped)
         write_durably(files.backup, [msgspec.json.encode(BackupRecord(lease.name, location, complete=False))])
         try:
             yield uploader
@@ -117,16 +119,14 @@ def _list_direct_parts(spec: Spec) -> Sequence[str]:
 class _Uploader(Backup):
     """A thread that uploads the newest state of the run's folder. Nothing accumulates during an outage."""
 
-    def __init__(
-        self, uri: str, files: RunFolder, writer: FileJournal, lease: StorageLease, direct: Sequence[str]
-    ) -> None:
+    def __init__(self, uri: str, spec: Spec, files: RunFolder, writer: FileJournal, lease: StorageLease) -> None:
         self._writer = writer
         self._uri, self._files, self._lease, self._pinned = uri, files, lease, RunFolder(files.path / PINNED)
         storage, journal = (Storage(join_uri(uri, files.run, *part), lease.check) for part in ((), ("journal",)))
         JournalBackup(journal, files.journal, files.snapshots, read_backup_record(files).fence).require_current()
         self._journal = JournalBackup(journal, self._pinned.journal, self._pinned.snapshots, get_fence(lease.name))
         self._storage, self._mirror = storage, FolderMirror(self._pinned.path, storage)
-        self._direct = direct
+        self._direct, self._filter = _list_direct_parts(spec), BackupFilter(spec, files)
         self._segments: Sequence[str] = ()  # of the journal, at the last request
         self._adopt_stored_parts(storage)
         self._checkpoints = CheckpointFolders(locate_values(uri, files))
@@ -221,6 +221,7 @@ class _Uploader(Backup):
         last = (run_id_file.FILE, self._files.outcome.name)  # they must not be ahead of the journal
         has_ended = self.has_ended
         with self._pin_files(segments) as names:
+            self._filter.upload(self._storage)
             self._mirror.upload(name for name in names if name not in last)
             self._journal.copy()
             self._mirror.upload(name for name in names if name in last and has_ended)
@@ -231,7 +232,7 @@ class _Uploader(Backup):
         """Yield the run's files. Of the trials' checkpoints, only those of this upload count, with any `.tmp` files."""
         root = self._files.path
         prefix = f"{self._files.values.name}/{self._checkpoints.path.name}/"
-        yield from (name for name in list_files(root) if not name.startswith(prefix))
+        yield from (name for name in list_files(root) if not (name.startswith(prefix) or self._filter.is_private(name)))
         for ref in self._held["uploading"]:
             for parent, _, names in os.walk(self._files.values / ref):
                 yield from (os.path.relpath(f"{parent}/{name}", root) for name in names)

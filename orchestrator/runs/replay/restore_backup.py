@@ -14,16 +14,19 @@ import structlog
 
 from ripieno.orchestrator.engine.journal.backup import JournalBackup, read_backup_record
 from ripieno.orchestrator.engine.journal.lock import JournalLock
+from ripieno.orchestrator.engine.storage.code_copies import CodeDamaged, find_latest_version, read_copy
 from ripieno.orchestrator.engine.storage.file_store import Storage, retry_storage
 from ripieno.orchestrator.engine.storage.folder_mirror import FolderMirror
 from ripieno.orchestrator.engine.storage.run_folder import AUTOSAVE_PART, LEASES, PARTS, RunFolder
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, sync_folder, write_durably
 from ripieno.orchestrator.engine.storage.storage_lease import StorageLease
 from ripieno.orchestrator.engine.storage.uris import is_object_store, join_uri, redact_credentials
+from ripieno.orchestrator.engine.storage.withheld_values import load_withheld, supply_values
 from ripieno.orchestrator.errors import BadInput, CopyConflict, JournalDamaged, RunExists
 from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, Resubmission, read_run
+from ripieno.orchestrator.runtime.user_code.kept_code import describe_withheld_files
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
+from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names, preview_stage
 
 RUN_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
 
@@ -79,6 +82,12 @@ def fetch_run(storage: str, run: str, state: Path, *, whole: bool = True) -> tup
         if spec.runs_command and not whole:
             skipped.add(files.checkpoints.name)
         FolderMirror(files.path, source).download(name for name in names if name.partition("/")[0] not in skipped)
+        supply_values(files, {}, {"storage": storage})
+        spec = (restored := read_run(files.path)).spec
+        if version := find_latest_version(files.code):
+            with suppress(CodeDamaged):  # reported where the code is needed
+                if withheld := describe_withheld_files(read_copy(version), restored.started):
+                    _log.warning("code_withheld", run=run, reason=withheld)
         write_durably(files.spec, [spec.model_dump_json(indent=2).encode(), b"\n"])
         write_durably(files.backup, [b"{}"])
         for stage in _list_stages(spec, run) if whole else ():
@@ -109,6 +118,10 @@ def restore_if_newer(spec: Spec, run: str, spec_folder: Path) -> None:
     for name in (run, *_list_stages(spec, run)):
         retry_storage(spec.storage, partial(_restore_folder, spec.storage, RunFolder(state / name)))
     files = RunFolder(state / run)
+    for number, name in enumerate((run, *_list_stages(spec, run)), start=-1):
+        if load_withheld(part := RunFolder(state / name)):
+            given = spec if part == files else preview_stage(spec, number)
+            supply_values(part, read_run(part.path).started.spec, given.model_dump(mode="json"))
     if (stored := _read_if_started(files)) is None or not _is_in_storage(stored, spec.storage):
         return
     if stored.spec.storage != spec.storage or not Path(stored.started.folder).is_dir():

@@ -13,6 +13,7 @@ from ripieno.orchestrator.engine.journal.reader import JournalReader, list_segme
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.journal.snapshots import Snapshots
 from ripieno.orchestrator.engine.storage.run_folder import SCRIPT_TASKS, RunFolder
+from ripieno.orchestrator.engine.storage.withheld_values import insert_values, load_withheld
 from ripieno.orchestrator.errors import JournalDamaged, UnsupportedRelease
 from ripieno.orchestrator.runs.compat.first_release_journal import complete_start_record
 from ripieno.orchestrator.spec import Spec
@@ -58,6 +59,7 @@ def read_run(folder: Path) -> RecordedRun:
         raise JournalDamaged(
             str(files.journal), 0, "the run was killed before it wrote its first record, so it must be started again"
         )
+    started = started._replace(spec=insert_values(started.spec, load_withheld(files)))
     try:
         spec = parse_stored(started.spec)
         _ = spec.verb  # raises if the spec has no verb

@@ -9,6 +9,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from ripieno._shared.behaviors import FIRST_BEHAVIOR
 from ripieno.orchestrator.engine.storage.safe_file_writes import read_file, write_durably
 
 FILE = "final.msgpack"
@@ -24,6 +25,7 @@ class ModelFiles(msgspec.Struct, frozen=True):
         example: A safetensors file with one batch of model inputs.
         name: The model's name in MLflow.
         settings: The parameters that made the model. A section of the spec among them replaces that of the run.
+        behavior: That of the run.
     """
 
     weights: Path
@@ -32,6 +34,7 @@ class ModelFiles(msgspec.Struct, frozen=True):
     example: Path
     name: str = "model"
     settings: Mapping[str, str] = {}
+    behavior: int = FIRST_BEHAVIOR
 
 
 CHILD = "ripieno.child"

@@ -21,10 +21,12 @@ from ripieno.orchestrator.engine.storage.code_copies import (
     find_latest_version,
     find_owner,
     list_changed_files,
+    list_withheld_files,
     read_copy,
     write_scratch_copy,
 )
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.runtime.user_code.import_path import (
     add_import_paths,
     list_code_folders,
@@ -93,6 +95,8 @@ def keep_resumed_code(
         earlier = read_copy(previous)
         deleted = tuple(folder for folder in earlier.folders if not os.path.lexists(folder.path))
         copy = copy.extend(earlier._replace(folders=deleted))
+        if withheld := describe_withheld_files(earlier._replace(folders=deleted), started):
+            raise BadInput(f"{withheld}.")
     version = store_version(copy, files)
     if previous is not None and version != previous and not has_moved:
         report_changes(previous, version, started.folder, [name for name, _ in started.sources])
@@ -151,6 +155,16 @@ def report_changes(previous: Path, version: Path, folder: str, task_files: Seque
     reported = tuple(f"/{name}" for name in task_files)
     if others := [file for file in changed if not file.endswith(reported)]:
         _log.warning("code_changed", files=name_files(others, folder), version=int(version.stem))
+
+
+def describe_withheld_files(copy: CodeCopy, started: Started) -> str:
+    """Name the files of a run's task that its restored copy lacks, with the fix, or return ""."""
+    if not (withheld := list_withheld_files(copy, (name for name, _ in started.sources))):
+        return ""
+    return (
+        f"the task imports {name_files(withheld, started.folder)}, which the backup lacks because Git ignores it. "
+        "Resume or load the run in a folder that has the whole project"
+    )
 
 
 def name_files(files: Sequence[str], folder: str) -> str:
