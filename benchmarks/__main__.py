@@ -21,7 +21,7 @@ BENCHMARKS = {
     "data_loading": "steps/s with samples that are slow to read, against a plain loop with a DataLoader",
     "federated_simulation": "against pfl-research, Flower, Opacus; --part mlp, cnn, small, project, state or privacy",
     "fedlaw": "aggregation rules on Fashion-MNIST; --part 0.1-5-1, a rule, default or imbalanced",
-    "fine_tuning_memory": "peak memory of fine-tuning MiniLM, by process, against a plain loop; needs the Hub",
+    "fine_tuning_memory": "peak memory of fine-tuning MiniLM; needs the Hub; or --part engine or distilbert",
     "gallery": "scores of the tasks in examples/gallery against plain loops, and plots of their models; --part NAME",
     "gangs": "a two-process worker against torchrun and Ray Train; --part ddp, fsdp, deepspeed, quorums or memory",
     "regressions": "four programs under this code and under the previous release, in turn; --part NAME",

@@ -60,6 +60,11 @@ def allocate_buffer(size_bytes: int) -> memoryview:
         return memoryview(_map(file.fileno(), mmap.PROT_READ | mmap.PROT_WRITE))
 
 
+def map_file(descriptor: int) -> memoryview:
+    """Return a read-only view of a non-empty file, which is unmapped with its last view."""
+    return memoryview(_map(descriptor, mmap.PROT_READ))
+
+
 def _map(descriptor: int, protection: int) -> mmap.mmap:
     memory = mmap.mmap(descriptor, 0, prot=protection)
     with _addresses_lock:

@@ -3,6 +3,8 @@
 Allocating fresh pages costs four times as much as copying into them. A removed file is therefore kept as a spare until
 the next `remove`, and is reused for the next value of its size, preferably by a process that has it mapped. A reader
 holds a shared flock for as long as its view lives, and reuse requires an exclusive one, so a view never changes.
+
+The owner can spill a value to a disk, where all processes find it under the same name.
 """
 
 import errno
@@ -11,12 +13,12 @@ import os
 import shutil
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from itertools import count
+from itertools import chain, count
 from pathlib import Path
 from typing import TypeAlias, TypeVar
 from weakref import finalize
 
-from ripieno.cluster.mmap_cache import MmapCache, iter_pieces
+from ripieno.cluster.mmap_cache import MmapCache, iter_pieces, map_file
 from ripieno.cluster.shared_memory_cleanup import (
     OWNER,
     PROCESS,
@@ -35,6 +37,8 @@ PAGE_BYTES = 4096  # the minimum size of a file
 
 _SPARE = ".spare"  # <size in bytes>/<file>: removed files that can be reused
 _SMALLEST_SPARE_BYTES = 1 << 16
+_DISK = ".disk"  # a link to the folder of the spilled values
+_DISK_RESERVE_BYTES = 64 << 20  # left free for the journal and the logs
 
 _numbers = count()
 
@@ -125,6 +129,7 @@ class SharedFolder:
                 str(path),
             )
         self._to_read, self._to_write = MmapCache(writable=False), MmapCache(writable=True)
+        self._disk: Path | None = None
 
     def write(self, name: str, parts: Sequence[Bytes]) -> None:
         """Atomically store the concatenation of `parts` under a name. Writing the same bytes again is a no-op.
@@ -224,22 +229,52 @@ class SharedFolder:
         try:
             return self._view(self._get_path(name))
         except (FileNotFoundError, BlockingIOError):
-            raise KeyError(name) from None
+            return self._read_spilled(name)
 
     def __contains__(self, name: str) -> bool:
-        return os.path.exists(self._get_path(name))
+        return os.path.exists(self._get_path(name)) or self.is_spilled(name)
 
     def names(self) -> list[str]:
         """Return all value names, sorted."""
         with os.scandir(self.path) as entries:
-            return sorted(entry.name for entry in entries if not entry.name.startswith("."))
+            names = {entry.name for entry in chain(entries, list_entries(f"{self._root}/{_DISK}"))}
+        return sorted(name for name in names if not name.startswith("."))
 
     def size_bytes(self, name: str) -> int:
         """Return the size of a value. Raises KeyError."""
+        for path in (self._get_path(name), self._get_disk_path(name)):
+            with suppress(FileNotFoundError):
+                return os.stat(path).st_size
+        raise KeyError(name)
+
+    def use_disk(self, folder: Path) -> None:
+        """Let `spill` create a folder, which `close` removes. What a dead owner has left there may be damaged."""
+        self._disk = folder.absolute()
+        shutil.rmtree(self._disk, ignore_errors=True)
+        os.symlink(self._disk, f"{self._root}/{_DISK}")
+
+    def spill(self, name: str) -> None:
+        """Move a value to the folder of `use_disk`. Its memory becomes a spare.
+
+        Raises:
+            KeyError: The name does not exist.
+            OSError: The disk is full or failing. The value stays in memory.
+        """
+        assert self._disk is not None
+        data = self.read(name)
+        self._disk.mkdir(mode=0o700, exist_ok=True)
+        if shutil.disk_usage(self._disk).free < len(data) + _DISK_RESERVE_BYTES:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._disk))
+        temporary = self._get_disk_path(f".{make_unique_name()}")
         try:
-            return os.stat(self._get_path(name)).st_size
-        except FileNotFoundError:
-            raise KeyError(name) from None
+            _write_all(_create_file(temporary), [data])
+            os.rename(temporary, self._get_disk_path(name))
+        finally:
+            _unlink(temporary)
+        self._discard(self._get_path(name))
+
+    def is_spilled(self, name: str) -> bool:
+        return os.path.exists(self._get_disk_path(name))
 
     def remove(self, names: Iterable[str]) -> None:
         """Remove values, ignoring missing names. Mapped memory is freed after its last reader.
@@ -248,13 +283,8 @@ class SharedFolder:
         """
         self._free_spares()
         for name in names:
-            path = self._get_path(name)
-            with suppress(FileNotFoundError):
-                size_bytes = os.stat(path).st_size
-                if size_bytes < _SMALLEST_SPARE_BYTES:
-                    os.unlink(path)
-                else:
-                    self._make_spare(path, size_bytes)
+            if not self._discard(self._get_path(name)):
+                _unlink(self._get_disk_path(name))
 
     def trim(self) -> None:
         """Free the spares, and the removed files that this process still has mapped."""
@@ -280,6 +310,32 @@ class SharedFolder:
             remove_folder(self.path)
             os.close(self._owner)
             self._owner = None
+            if self._disk is not None:
+                shutil.rmtree(self._disk, ignore_errors=True)
+
+    def _discard(self, path: str) -> bool:
+        """Remove a file from memory, and return whether it was there."""
+        try:
+            size_bytes = os.stat(path).st_size
+            if size_bytes < _SMALLEST_SPARE_BYTES:
+                os.unlink(path)
+            else:
+                self._make_spare(path, size_bytes)
+        except FileNotFoundError:
+            return False
+        return True
+
+    def _get_disk_path(self, name: str) -> str:
+        return f"{self._root}/{_DISK}/{name}"
+
+    def _read_spilled(self, name: str) -> memoryview:
+        """Such a file is never reused, so it needs no lock. Raises KeyError."""
+        try:
+            with open(self._get_disk_path(name), "rb") as file:
+                is_small = os.fstat(file.fileno()).st_size < _SMALLEST_SPARE_BYTES
+                return memoryview(file.read()) if is_small else map_file(file.fileno())
+        except FileNotFoundError:
+            raise KeyError(name) from None
 
     def _make_full_error(self, needed_bytes: int) -> SharedMemoryFull:
         return _make_full_error(self.path, needed_bytes)
@@ -310,6 +366,9 @@ class SharedFolder:
 
     def _name(self, temporary: str, path: str, views: Sequence[memoryview]) -> None:
         """Link a temporary file, whose content is `views`, to its final path. Raises ValueConflict."""
+        if self.is_spilled(path.rpartition("/")[2]):
+            self._require_same(path, views)
+            return
         try:
             os.link(temporary, path)  # unlike a rename, fails if another process was first
         except FileExistsError:
@@ -390,8 +449,8 @@ class SharedFolder:
 
     def _require_same(self, path: str, views: Sequence[memoryview]) -> None:
         try:
-            existing = self._view(path)
-        except (FileNotFoundError, BlockingIOError):
+            existing = self.read(path.rpartition("/")[2])
+        except KeyError:
             return  # the first write won and has since been removed
         start = 0
         for view in views:

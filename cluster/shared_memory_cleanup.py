@@ -80,7 +80,7 @@ def remove_folder(path: Path) -> None:
     try:
         path.rename(renamed)
         for entry in list(list_entries(renamed)):
-            if entry.is_dir():
+            if entry.is_dir(follow_symlinks=False):
                 shutil.rmtree(entry)
             elif entry.name != OWNER:
                 Path(entry).unlink()

@@ -51,6 +51,7 @@ SENTENCES = {
     "code_not_recorded": "could not record the command's code",
     "source_code_changed": "{files} changed since the training of {runs}",
     # files
+    "values_not_moved": "weights that are not in use stay in memory, because the disk takes none ({error})",
     "snapshot_written": "writing a snapshot took {took_s} s; the next one is due in {next_in_s} s",
     "snapshot_passed_over": "skipped a snapshot",
     "torn_tail_cut": "removed an incomplete last record of {lost_bytes} bytes from {file}, at offset {offset}",

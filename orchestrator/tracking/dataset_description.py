@@ -1,15 +1,18 @@
 """Description of the data that a run has read, after its training. Imports MLflow and torch.
 
-The data are loaded again here. They count as the run's only if their files have not changed since the run read them.
+The data are loaded again, on a worker if this is a controller's host. They count as the run's only if their files have
+not changed since the run read them.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping, Sequence
+import os
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -22,14 +25,21 @@ from ripieno._shared.run_logging.data_files import (
     stamp_file,
     watch_files,
 )
+from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
+from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.text_sanitizing import redact, sanitize_text
+from ripieno.orchestrator.engine.core.messages import PREVIOUS
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.safe_file_writes import read_file, write_durably
 from ripieno.orchestrator.engine.storage.user_logged_data import read_stamps
-from ripieno.orchestrator.runtime.models.previous_stage_artifacts import load_task_with_previous
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.errors import RipienoError
+from ripieno.orchestrator.runtime.models.previous_stage_artifacts import load_stored_previous, load_task_with_previous
 from ripieno.orchestrator.runtime.result_files.final_results_payload import FinalRecord
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
+from ripieno.orchestrator.runtime.workers.model_loading import open_previous
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
@@ -42,6 +52,7 @@ from ripieno.orchestrator.tracking.dataset_record import (
     join_some,
 )
 from ripieno.orchestrator.tracking.file_digests import TABLE_SUFFIXES, hash_files, select_data_files
+from ripieno.orchestrator.tracking.mlflow_destination import EXPORT_CLUSTER_VARIABLE
 from ripieno.orchestrator.tracking.params_and_tags import get_start_ms
 from ripieno.orchestrator.tracking.sample_digests import (
     BUDGET_BYTES,
@@ -50,13 +61,15 @@ from ripieno.orchestrator.tracking.sample_digests import (
     hash_some_samples,
     names_files,
 )
-from ripieno.trainers import Split, Task
+from ripieno.trainers import Split, Task, load_task
 from ripieno.trainers.data.batch_collation import CPU
 from ripieno.trainers.rng_seeding import seed_shared_rngs
 
 FILE = "datasets.json"
 CHANGED_FILES = "files changed or vanished after the run started"
 ERROR_LENGTH = 300
+
+Stamps: TypeAlias = Mapping[str, Collection[FileStamp]]
 
 _log = logging.getLogger("ripieno.tracking")
 
@@ -119,19 +132,85 @@ def _describe_error(error: BaseException) -> DataProfile:
     return DataProfile(problem=f"loading the data raised {type(error).__name__}: {text}")
 
 
+class _Scan(msgspec.Struct):
+    """A split's profile without files, the files that are described already, and the names of the others."""
+
+    profile: DataProfile
+    names: set[str]
+    files: list[FileRecord] = []
+
+
 def _profile_run(
     spec: Spec, started: Started, folder: Path, splits: Sequence[str], early: WatchedFiles
 ) -> dict[str, DataProfile]:
     add_import_paths(*started.paths)
-    stamps = read_stamps(folder)
+    stamps, started_ms = read_stamps(folder), get_start_ms(started)
+    if (scans := _scan_on_worker(spec, started, folder, splits, stamps)) is None:
+        scans = _scan_splits(
+            partial(load_task_with_previous, spec, RunFolder(folder)), spec.seed, splits, stamps, early
+        )
+    profiles = {}
+    for split, scan in scans.items():
+        if scan.profile.problem:
+            _log.warning("data_not_described: %s: %s", split, scan.profile.problem)
+        files = sorted([*scan.files, *_verify_files(scan.names, stamps, started_ms)], key=lambda file: file.name)
+        files = [msgspec.structs.replace(file, name=redact(file.name)) for file in files]
+        is_changed = any(file.problem for file in files)  # no digest may be of what the run has not read
+        profiles[split] = add_files(DataProfile(problem=CHANGED_FILES) if is_changed else scan.profile, files)
+    return profiles
+
+
+def _scan_on_worker(
+    spec: Spec, started: Started, folder: Path, splits: Sequence[str], stamps: Stamps
+) -> dict[str, _Scan] | None:
+    """Load the data of a submitted run on a worker. Return None if its workers are on this host anyway."""
+    if not (ENGINE_VARIABLE in os.environ and (address := os.environ.get(EXPORT_CLUSTER_VARIABLE))):
+        return None
+    from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
+    from ripieno.orchestrator.runtime.workers.temporary_worker import CodeLocation, launch_single_worker, needs_worker
+
+    if not needs_worker(spec, address, uses_gpus=False):
+        return None
+    code = CodeLocation(started.folder, started.paths, started.hash_seed)
+    try:
+        with launch_single_worker(spec, Prestart(address), code, uses_gpus=False, is_brief=True) as worker:
+            previous = load_stored_previous(RunFolder(folder), *PREVIOUS) if spec.previous else {}
+            for name, value in previous.items():
+                SharedValues(worker.folder).put(PREVIOUS[name], value)
+            arguments = spec.task, spec.seed, splits, stamps, get_start_ms(started)
+            return worker.call(_scan_for_engine, *arguments, inputs=[PREVIOUS[name] for name in previous])
+    except (RipienoError, WorkFailed, OSError) as error:
+        return {split: _Scan(_describe_error(error), set()) for split in splits}
+
+
+def _scan_for_engine(
+    values: SharedFolder, task: str, seed: int, splits: list[str], stamps: dict[str, list[FileStamp]], started_ms: int
+) -> dict[str, _Scan]:
+    """Run on a worker. The project's files are left to the engine's host, because this one may have new copies."""
+
+    def load() -> Task:
+        loaded: Task = load_task(task)
+        if previous := {name: SharedValues(values).get(ref) for name, ref in PREVIOUS.items() if ref in values}:
+            loaded.previous = open_previous(previous, CPU)
+        return loaded
+
+    scans = _scan_splits(load, seed, splits, stamps, WatchedFiles())
+    for scan in scans.values():
+        outside = {name for name in scan.names if Path(name).is_absolute()}
+        scan.files, scan.names = _verify_files(outside, stamps, started_ms), scan.names - outside
+    return scans
+
+
+def _scan_splits(
+    load: Callable[[], Task], seed: int, splits: Sequence[str], stamps: Stamps, early: WatchedFiles
+) -> dict[str, _Scan]:
     try:
         with watch_files(early):
-            task = load_task_with_previous(spec, RunFolder(folder))
+            task = load()
     except Exception as error:  # the task may read its data when it is imported
-        unknown = _add_verified_files(_describe_error(error), stamps.keys(), stamps, get_start_ms(started))
-        return dict.fromkeys(splits, unknown)
+        return {split: _Scan(_describe_error(error), set(stamps)) for split in splits}
     with watch_files() as watched:
-        found = {split: profile_samples(task, Split(split), spec.seed) for split in splits}
+        found = {split: profile_samples(task, Split(split), seed) for split in splits}
     opened = {name for _, names in found.values() for name in names}
     place = get_place()
     shared = select_data_files(early, TABLE_SUFFIXES)
@@ -139,29 +218,25 @@ def _profile_run(
     shared -= {*opened, *map(name_file, watched.wrote | early.wrote)}
     for unused in Split:
         if shared and unused not in splits:
-            shared -= profile_samples(task, unused, spec.seed, budget_s=0)[1]
-    profiles = {}
+            shared -= profile_samples(task, unused, seed, budget_s=0)[1]
+    scans = {}
     for split, (profile, names) in found.items():
-        if profile.problem:
+        if profile.problem and not stamps and not names:  # such as a site's data
             _log.warning("data_not_described: %s: %s", split, profile.problem)
-            if not stamps and not names:  # such as a site's data
-                continue
-        elif not names:  # it may come from a file that another split has cached
-            names = opened
-        profiles[split] = _add_verified_files(profile, names | shared, stamps, get_start_ms(started))
-    return profiles
+            continue
+        is_cached = not (profile.problem or names)  # it may come from a file that another split has read
+        scans[split] = _Scan(profile, (opened if is_cached else names) | shared)
+    return scans
 
 
-def _add_verified_files(
-    profile: DataProfile, names: Collection[str], stamps: Mapping[str, Collection[FileStamp]], started_ms: int
-) -> DataProfile:
-    """Add the files' digests, and drop every digest that may not be of what the run read."""
-    files = []
-    for file in hash_files(names):
-        is_changed = not file.problem and _has_changed(Path(file.name), stamps.get(file.name, ()), started_ms)
-        checked = FileRecord(file.name, problem=CHANGED) if is_changed else file
-        files.append(msgspec.structs.replace(checked, name=redact(file.name)))
-    return add_files(DataProfile(problem=CHANGED_FILES) if any(file.problem for file in files) else profile, files)
+def _verify_files(names: Collection[str], stamps: Stamps, started_ms: int) -> list[FileRecord]:
+    """Return the files' digests, without those that may not be of what the run read."""
+    return [
+        FileRecord(file.name, problem=CHANGED)
+        if not file.problem and _has_changed(Path(file.name), stamps.get(file.name, ()), started_ms)
+        else file
+        for file in hash_files(names)
+    ]
 
 
 def _has_changed(file: Path, stamps: Collection[FileStamp], started_ms: int) -> bool:

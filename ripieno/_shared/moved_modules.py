@@ -294,7 +294,7 @@ MOVED = {
     "ripieno.orchestrator.running.checkpoint_freeing": "ripieno.orchestrator.runs.lifecycle.checkpoint_freeing",
     "ripieno.orchestrator.running.checkpoint_writing": "ripieno.orchestrator.runs.lifecycle.checkpoint_writing",
     "ripieno.orchestrator.running.choice_threads": "ripieno.orchestrator.runs.lifecycle.choice_threads",
-    "ripieno.orchestrator.running.client_state_spill": "ripieno.orchestrator.runs.lifecycle.client_state_spill",
+    "ripieno.orchestrator.running.client_state_spill": "ripieno.orchestrator.engine.tensor_store.memory_budget",
     "ripieno.orchestrator.running.command_code_watch": "ripieno.orchestrator.runs.lifecycle.command_code_watch",
     "ripieno.orchestrator.running.controller_attachment": "ripieno.orchestrator.runs.client.controller_attachment",
     "ripieno.orchestrator.running.controller_heartbeat": "ripieno.orchestrator.runs.lifecycle.controller_heartbeat",

@@ -8,8 +8,9 @@ from torch.utils.data import default_collate
 
 import ripieno
 from ripieno import Split
+from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.errors import SpecInvalid
-from ripieno.orchestrator.runs.lifecycle import client_state_spill
+from ripieno.orchestrator.engine.tensor_store import memory_budget
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.trainers import Context, run_kind
@@ -55,10 +56,13 @@ def test_one_full_step_per_client_is_gradient_descent_on_all_data(describe, tmp_
 def test_client_state_that_leaves_memory_comes_back_also_after_a_resume(describe, monkeypatch):
     spec = check(describe(aggregation="fedavg", rounds=6))
     expected = start(spec, open_pool=open_inline_pool)
-    monkeypatch.setattr(client_state_spill, "MAX_BYTES", 0)
+    monkeypatch.setattr(memory_budget, "MAX_BYTES", 0)
+    monkeypatch.setattr(memory_budget, "PAGE_BYTES", 0)
+    moved, spill = set(), SharedFolder.spill
+    monkeypatch.setattr(SharedFolder, "spill", lambda folder, name: (spill(folder, name), moved.add(name)))
     stop = StopAfter(25)
     cut = start(spec, open_pool=open_inline_pool, stop=stop, observers=[stop])
-    assert len([*(cut.folder / "values").glob("*.own*")]) > 4  # more than its one snapshot has
+    assert sum(".own" in name for name in moved) > 4  # more than one round has
     outcome = resume(cut.folder, open_pool=open_inline_pool)
     assert outcome.weights_sha256 == expected.weights_sha256
     rounds = pa.ipc.open_file(outcome.folder / "results" / "rounds.arrow").read_all()

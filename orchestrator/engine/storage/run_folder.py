@@ -83,6 +83,11 @@ class RunFolder:
         return self.path / "values"
 
     @property
+    def spilled(self) -> Path:
+        """The values that have left a running engine's memory; see `MemoryBudget`."""
+        return self.path / ".spilled"
+
+    @property
     def kept(self) -> Path:
         """Values that cannot be recomputed: the run's inputs and results from sites' data."""
         return self.path / "kept"

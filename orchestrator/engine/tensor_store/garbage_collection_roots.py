@@ -98,7 +98,7 @@ def find_irreplaceable_refs(core: Core, batch: EventBatch) -> list[Ref]:
     """Return the outputs in an unhandled event batch that cannot be recomputed."""
     return [
         ref
-        for work, result in _iter_current_results(core, batch)
+        for work, result in iter_current_results(core, batch)
         if work.irreplaceable
         for ref in result.outputs.values()
     ]
@@ -108,7 +108,7 @@ def find_exported_refs(core: Core, batch: EventBatch) -> list[Ref]:
     """Return the outputs in an event batch that come from a worker's replica or trial, and so are in no snapshot."""
     return [
         ref
-        for work, result in _iter_current_results(core, batch)
+        for work, result in iter_current_results(core, batch)
         if work.kind == EXPORT or CHECKPOINT in result.outputs
         for ref in result.outputs.values()
     ]
@@ -118,7 +118,7 @@ def find_loaded_refs(core: Core, batch: EventBatch) -> list[Ref]:
     """Return the values that a worker has copied into a large replica, according to an unhandled event batch."""
     return [
         ref
-        for work, result in _iter_current_results(core, batch)
+        for work, result in iter_current_results(core, batch)
         if work.kind == "load" and result.metrics.get("gradient_bytes", 0) >= LARGE_REPLICA_BYTES
         for ref in work.inputs.values()
     ]
@@ -130,7 +130,7 @@ def find_stateful_results(core: Core, batch: EventBatch) -> list[tuple[Result, R
     Each is paired with a reference that stays on its worker if the worker is on another host.
     """
     found = []
-    for work, result in _iter_current_results(core, batch):
+    for work, result in iter_current_results(core, batch):
         if RESIDUAL in result.outputs:
             found.append((result, result.outputs[RESIDUAL]))
         elif result.outputs and SENT_LATER in work.params:
@@ -140,7 +140,7 @@ def find_stateful_results(core: Core, batch: EventBatch) -> list[tuple[Result, R
     return found
 
 
-def _iter_current_results(core: Core, batch: EventBatch) -> Iterator[tuple[Work, Result]]:
+def iter_current_results(core: Core, batch: EventBatch) -> Iterator[tuple[Work, Result]]:
     """Yield the results of current attempts, skipping duplicates and superseded attempts."""
     running = core.state.placement.attempts
     answered = ((event, running.get(event.work_id)) for event in batch.events if isinstance(event, Result))

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from threading import Lock
 from typing import TYPE_CHECKING, Protocol
 
@@ -165,10 +165,13 @@ class TieredValues:
 
     def _load_bytes(self, ref: Ref) -> memoryview:
         """Read a value from memory, loading it there from storage first if necessary."""
-        try:
+        with suppress(KeyError):
             return self._buffers.read(ref)
-        except KeyError:
-            drafts: list[Draft] = []
+        self._load_from_storage(ref)
+        return self._load_bytes(ref)
+
+    def _load_from_storage(self, ref: Ref) -> None:
+        drafts: list[Draft] = []
 
         def allocate(size_bytes: int) -> memoryview:
             drafts.append(self._buffers.draft(size_bytes))
@@ -176,4 +179,3 @@ class TieredValues:
 
         (self._kept if self._kept.has_file(ref) else self._persisted).read(ref, allocate)
         self._buffers.publish(ref, drafts[0])
-        return self._load_bytes(ref)

@@ -38,17 +38,19 @@ from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import (
     find_loaded_refs,
     find_root_refs,
     find_stateful_results,
+    iter_current_results,
     iter_unfinished_work,
 )
+from ripieno.orchestrator.engine.tensor_store.memory_budget import MemoryBudget
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.runs.lifecycle.client_state_spill import ClientStateSpill
 from ripieno.orchestrator.runs.lifecycle.garbage_collection import collect_rarely
 from ripieno.trainers.weights.worker_local_tensor_placeholder import is_remote_ref
 
 SNAPSHOTS_KEPT = 3
 MAX_IMMORTAL_OBJECTS = 10_000  # Python 3.12 counts a few hundred as frozen
 SWEEP_SLACK = 8  # sweep once live values have grown by 1/8, for amortized O(1) cost per value
+STEP_KINDS = ("gradient", "aggregate", "local_steps")  # each step replaces their values, so those stay in memory
 
 
 class SnapshotStore(Protocol):
@@ -116,7 +118,7 @@ class Engine:
     drained: Callable[[], None] = lambda: None
     check_batch: Callable[[EventBatch], None] = lambda batch: None
     statistics: Statistics | None = None
-    client_states: ClientStateSpill | None = None
+    budget: MemoryBudget | None = None
     take_orders: Callable[[], Sequence[Order]] = tuple
     _drain: Literal["", "noticed", "saving"] = ""
     _pending: _PendingSnapshot | None = None
@@ -126,6 +128,7 @@ class Engine:
     _kept: deque[set[Ref]] = field(default_factory=lambda: deque(maxlen=SNAPSHOTS_KEPT))
     _alive: set[Ref] = field(default_factory=set)  # values not yet released
     _swept_size: int = 0  # len(_alive) after the last sweep
+    _has_dead_values: bool = False  # and the budget is exceeded
     _used: set[Ref] = field(default_factory=set)  # inputs of work submitted since the last snapshot
     _evicted: set[Ref] = field(default_factory=set)  # still needed, but evicted from memory to storage
     _loaded: set[Ref] = field(default_factory=set)  # copied into a replica, and evicted once a snapshot has them
@@ -225,8 +228,7 @@ class Engine:
 
     def _delete_unneeded(self) -> None:
         with self._storing:
-            spilled = self.client_states.stored if self.client_states else set()
-            self.values.retain(spilled.union(*self._kept))
+            self.values.retain(set[Ref]().union(*self._kept))
 
     def _evict_idle(self, needed: set[Ref]) -> None:
         """Evict values that no work used since the previous snapshot, such as the state of rarely sampled clients."""
@@ -250,15 +252,26 @@ class Engine:
             self.values.get(ref)
         self._evicted -= used
         self._used |= used
-        if self.client_states:
-            self.client_states.load(used)
 
-    def _spill_client_states(self, states: ClientStateSpill) -> None:
-        """Move client state to storage, except what a worker is reading or a snapshot is writing."""
-        running = self.core.state.placement.attempts.values()
-        busy = {ref for attempt in running for ref in attempt.work.inputs.values()}
-        with self._storing:
-            states.spill(busy | (self._pending.needed - states.stored) if self._pending else busy)
+    def _list_budgeted_outputs(self, batch: EventBatch) -> list[Ref]:
+        """Return the outputs in an unhandled event batch that the budget may move."""
+        results = iter_current_results(self.core, batch)
+        return [ref for work, result in results if work.kind not in STEP_KINDS for ref in result.outputs.values()]
+
+    def _keep_budget(self, budget: MemoryBudget, outputs: Sequence[Ref], submitted: Sequence[Assignment]) -> None:
+        """Move values to disk before new work maps them. What a worker is reading would stay in memory anyway."""
+        works = [assignment.work for assignment in submitted]
+        inputs = (ref for work in works if work.kind not in STEP_KINDS for ref in work.inputs.values())
+        budget.note_use([*outputs, *inputs])
+        if budget.is_exceeded:
+            dead = self._alive.union(outputs) - self._find_needed()
+            new = {work.id for work in works}
+            running = (attempt.work for attempt in self.core.state.placement.attempts.values())
+            budget.enforce(dead.union(*(work.inputs.values() for work in running if work.id not in new)))
+            self._has_dead_values = bool(dead)
+
+    def _find_needed(self) -> set[Ref]:
+        return find_live_refs(self.core).union(self._pending.needed if self._pending else ())
 
     def _journal_and_handle(self, batch: EventBatch) -> Actions:
         self.check_batch(batch)
@@ -276,6 +289,7 @@ class Engine:
         if refs:
             self.journal.append(Kept(self.values.checksums(refs)))
         self._loaded.update(find_loaded_refs(self.core, batch))
+        outputs = self._list_budgeted_outputs(batch) if self.budget else ()
         if unverified := self.core.choices.unverified:
             batch = batch._replace(choices={REPEAT: [[*item] for item in unverified.items()]})
         try:
@@ -288,6 +302,8 @@ class Engine:
         if shards:
             self._evict(shards)
         self._reload_inputs(actions.submit)
+        if self.budget:
+            self._keep_budget(self.budget, outputs, actions.submit)
         return actions
 
     def _decide(self, batch: EventBatch) -> Actions:
@@ -326,18 +342,13 @@ class Engine:
         for event in batch.events:
             if isinstance(event, Result):
                 self._alive.update(event.outputs.values())
-                if self.client_states:
-                    self.client_states.load(event.outputs.values())
         self._advance_snapshot()
-        if actions.closed and len(self._alive) > self._swept_size + self._swept_size // SWEEP_SLACK:
-            needed = find_live_refs(self.core).union(self._pending.needed if self._pending else ())
+        has_grown = actions.closed and len(self._alive) > self._swept_size + self._swept_size // SWEEP_SLACK
+        if has_grown or self._has_dead_values:
+            needed = self._find_needed()
             self.values.release(self._alive - needed)
-            if self.client_states:
-                self.client_states.forget(self._alive - needed)
             self._alive &= needed
-            self._swept_size = len(self._alive)
-        if self.client_states and self.client_states.is_full:
-            self._spill_client_states(self.client_states)
+            self._swept_size, self._has_dead_values = len(self._alive), False
         idle = self._pending is None and self._deleting is None
         self._drain = "noticed" if batch.drain else self._drain
         if idle and self._drain and not self.core.strategy.is_saving_worker_state:

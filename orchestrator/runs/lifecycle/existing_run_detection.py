@@ -37,6 +37,7 @@ bit-exact results, and its behavior version.
 
 STARTUP_FILES = frozenset(
     {"spec.json", "spec.json.tmp", "code", "journal", "kept", "snapshots", "values", "resubmission.json", "backup.json"}
+    | {".spilled"}
 )
 """Files that a run folder may contain before the first journal record is written."""
 

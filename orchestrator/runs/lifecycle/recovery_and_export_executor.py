@@ -12,6 +12,7 @@ import structlog
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
 from ripieno.orchestrator.engine.core.messages import AGGREGATOR, CONTROL, RESIDENT, Cause, Failure, Place, Ref, Work
+from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.worker_pools.executor_interface import ONLY_OUTPUTS, Execute, WorkFailed
 from ripieno.orchestrator.engine.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.spec import Spec
@@ -62,6 +63,8 @@ class DirectExecutor:
                 raise WorkFailed(result.failure)
             else:
                 outputs += result.outputs.values()
+        if isinstance(self.values, SharedValues):
+            self.values.note_arrival(outputs)
         return outputs
 
     @cached_property

@@ -8,18 +8,20 @@ from itertools import islice
 import structlog
 
 from ripieno.orchestrator.engine.core import Core
+from ripieno.orchestrator.engine.core.engine_interfaces import Observer, Pool
 from ripieno.orchestrator.engine.core.messages import DEVICE, WORKER, Ref, is_restored
 from ripieno.orchestrator.engine.journal.code_version import get_code_version
 from ripieno.orchestrator.engine.journal.records import Ended
 from ripieno.orchestrator.engine.journal.snapshots import RestorePoint
 from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import find_idle_refs, find_live_refs
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.engine.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.errors import JournalDamaged, RunFailed, ValueMissing
 from ripieno.orchestrator.runs.lifecycle.garbage_collection import collect_rarely
 from ripieno.orchestrator.runs.lifecycle.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.runs.lifecycle.run_folder_creation import describe_this_machine, end_journal
 from ripieno.orchestrator.runs.lifecycle.run_storage_handles import OpenRun
-from ripieno.orchestrator.runs.replay.dataset_change_detection import find_changed_splits
+from ripieno.orchestrator.runs.replay.dataset_change_detection import DataChangeWatch, find_changed_splits
 from ripieno.orchestrator.runs.replay.journal_replay import (
     build_replay_core,
     register_checksums,
@@ -81,14 +83,27 @@ def _restore_from(run: OpenRun, points: Sequence[RestorePoint], tracker: Tracker
         if unverified := core.choices.unverified:
             note = TASK_RESAMPLED_NOTE if run.spec.task else "those that had ended run again"
             _log.warning("trials_resampled", first=min(unverified), last=max(unverified), so=note)
-        if run.spec.task and (splits := find_changed_splits(core, run.local())):
-            _log.warning("data_changed", splits=", ".join(splits), so=DATA_CHANGED_NOTE)
         needed = {ref for ref in find_live_refs(core) if is_restored(ref)}
         run.shared.remove(set(run.shared.names()) - needed)  # drop a killed engine's unreferenced values
         return core, lineage.plan(needed, run.values, find_idle_refs(core, run.values))
     except RunFailed as failed:  # the previous engine was killed before it recorded the failure
         end_journal(run.journal, Ended("failed", failed.reason, "", core.state.decisions))
         raise
+
+
+def watch_data(run: OpenRun, core: Core, pool: Pool | None) -> Sequence[Observer]:
+    """Warn if a resumed run's data have changed. Only a pool in this process makes the engine load them."""
+
+    def warn(splits: Sequence[str]) -> None:
+        if splits:
+            _log.warning("data_changed", splits=", ".join(splits), so=DATA_CHANGED_NOTE)
+
+    if not run.spec.task or pool is None:
+        return ()
+    if isinstance(pool, RemotePool):
+        return [DataChangeWatch(core, warn)]
+    warn(find_changed_splits(core, run.local()))
+    return ()
 
 
 def recompute(recomputation: Recomputation, executor: DirectExecutor, keep: Collection[Ref], cause: str) -> None:

@@ -242,7 +242,8 @@ class _Uploader(Backup):
         """Link the journal, and then the files that it may refer to. Yield the names of the latter."""
         root, pinned = self._files.path, self._pinned.path
         rmtree(pinned, ignore_errors=True)
-        own = (PINNED, "journal", self._files.backup.name, self._files.resubmission.name, *self._direct)
+        local = (self._files.backup, self._files.resubmission, self._files.spilled)
+        own = (PINNED, "journal", *(path.name for path in local), *self._direct)
         names = []
         try:
             for name in chain(segments, (name for name in self._list_files() if name.partition("/")[0] not in own)):

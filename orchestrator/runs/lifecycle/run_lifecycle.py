@@ -38,7 +38,6 @@ from ripieno.orchestrator.runs.lifecycle.checkpoint_freeing import (
 )
 from ripieno.orchestrator.runs.lifecycle.checkpoint_writing import CheckpointFiles, ModelWriter
 from ripieno.orchestrator.runs.lifecycle.choice_threads import attach_choice_threads
-from ripieno.orchestrator.runs.lifecycle.client_state_spill import ClientStateSpill
 from ripieno.orchestrator.runs.lifecycle.command_code_watch import CommandCodeWatch
 from ripieno.orchestrator.runs.lifecycle.engine_event_loop import Engine, freeze_gc, reconcile, run_now
 from ripieno.orchestrator.runs.lifecycle.existing_run_detection import clean_up_failed_start
@@ -59,6 +58,7 @@ from ripieno.orchestrator.runs.lifecycle.restore_from_journal import (
     recompute,
     recover_optimizer_state,
     restore_core,
+    watch_data,
 )
 from ripieno.orchestrator.runs.lifecycle.result_preloading import ResultPreloader
 from ripieno.orchestrator.runs.lifecycle.run_backup import back_up_run
@@ -298,6 +298,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             if isinstance(pool, RemotePool) and start_reporter.can_requeue:
                 await_workers(restored, pool, hooks.stop)
             device = _check_device(run, restored, executor) if resumed else ""
+            data_watch = watch_data(run, restored, pool) if resumed else ()
             if lost is not None:
                 with abandon_without_workers(hooks.stop):
                     recompute(lost, executor, find_live_refs(restored), "the previous engine")
@@ -311,6 +312,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
                 tracker.follow(run.verb.children(run.spec, core.strategy))
             watching = [*hooks.observers, *recording, callbacks, preloader, WarningLog(run.verb, core.strategy)]
             watching[:0] = record_validations(run.spec, core.strategy, output.add_record)
+            watching += data_watch
             watching.append(CheckpointFiles(run, core.strategy, writer, callbacks.report_checkpoint))
             if run.spec.runs_command:
                 watching.append(CommandCodeWatch(run.files, run.started.folder))
@@ -465,8 +467,7 @@ def _drive_core(
         if search and search.advisor == "tune":  # its searcher can only be pickled while it is idle
             engine.snapshot_due = lambda batch: interval.is_due(batch) and not threads.postpones_snapshot()
         engine.take_orders = inbox.take
-        if federate and federate.own_training:
-            engine.client_states = ClientStateSpill(run.values)
+        engine.budget = run.values.budget
         engine.get_stop_request, callbacks.wake_engine = lambda: callbacks.stop_request, pool.interrupt
         if isinstance(pool, RemotePool):
             engine.drained = pool.drain_saved.set

@@ -24,6 +24,7 @@ from ripieno.orchestrator.engine.storage.run_folder import (
     get_shared_memory_path,
     locate_part,
 )
+from ripieno.orchestrator.engine.tensor_store.memory_budget import MemoryBudget
 from ripieno.orchestrator.engine.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.runs.lifecycle.run_backup import Backup
@@ -78,6 +79,7 @@ class OpenRun:
             else:
                 self.values.put(ref, self._copy_model(name, value) if isinstance(value, Path) else value)
             self.values.keep([ref])
+            self.values.note_arrival([ref])
         return list(by_ref)
 
     def _copy_model(self, key: str, path: Path) -> Tensors:
@@ -115,7 +117,18 @@ def open_run(
             persisted, kept = (
                 PersistedValues(Storage(locate_part(part, spec.storage, files))) for part in ("values", "kept")
             )
-            values = SharedValues(shared, persisted, kept)
+            values = SharedValues(shared, persisted, kept, _make_budget(spec, files, shared))
             yield OpenRun(files, spec, started, journal, shared, values, Snapshots(files.snapshots), backup or Backup())
     finally:
         reap(memory.parent, f"{memory.name}-")  # folders of workers that had to be killed
+
+
+def _make_budget(spec: Spec, files: RunFolder, shared: SharedFolder) -> MemoryBudget | None:
+    """Return None if the run's values follow its workers anyway, or if moving them would not do."""
+    if spec.train or spec.command or spec.of_files or shared.path.stat().st_dev == files.path.stat().st_dev:
+        return None
+    if spec.environment.image:  # its workers may share the memory without seeing the run's folder
+        return None
+    shared.use_disk(files.spilled)
+    # All updates of a round are read soon, so small ones are not worth moving.
+    return MemoryBudget(shared, None if spec.federate and not spec.search else spec.section.max_worker_count)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Sequence
 from math import isclose
 from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.engine.core import Core
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch, Result
 from ripieno.orchestrator.engine.core.retry_policy import FINGERPRINT, FINGERPRINT_TOLERANCE
 
 if TYPE_CHECKING:
@@ -23,8 +25,26 @@ def find_changed_splits(core: Core, local: LocalTask) -> list[str]:
     for metric, by_worker in sorted(core.state.failure_tracker.fingerprints.items()):
         split = metric.removeprefix(FINGERPRINT)
         now = local.fingerprint_split(Split(split)).get(metric) if by_worker else None
-        if now is not None and not any(
-            isclose(now, recorded, rel_tol=FINGERPRINT_TOLERANCE) for recorded in by_worker.values()
-        ):
+        if now is not None and _differs(now, by_worker.values()):
             changed.append(split)
     return changed
+
+
+class DataChangeWatch:
+    """An observer that reports each changed split, when a resumed run's workers first send its fingerprint."""
+
+    def __init__(self, core: Core, report: Callable[[Sequence[str]], None]) -> None:
+        known = core.state.failure_tracker.fingerprints
+        self._recorded = {metric: [*by_worker.values()] for metric, by_worker in known.items() if by_worker}
+        self._report = report
+
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
+        for event in batch.events if self._recorded else ():
+            if isinstance(event, Result):
+                metrics = sorted(self._recorded.keys() & event.metrics.keys())
+                changed = [name for name in metrics if _differs(event.metrics[name], self._recorded.pop(name))]
+                self._report([metric.removeprefix(FINGERPRINT) for metric in changed])
+
+
+def _differs(fingerprint: float, recorded: Iterable[float]) -> bool:
+    return not any(isclose(fingerprint, earlier, rel_tol=FINGERPRINT_TOLERANCE) for earlier in recorded)

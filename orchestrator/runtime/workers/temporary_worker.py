@@ -170,7 +170,7 @@ class SingleWorker:
 
 @contextmanager
 def launch_single_worker(
-    spec: Spec, cluster: Prestart, code: CodeLocation | None = None, *, uses_gpus: bool = True
+    spec: Spec, cluster: Prestart, code: CodeLocation | None = None, *, uses_gpus: bool = True, is_brief: bool = False
 ) -> Iterator[SingleWorker]:
     """Reserve what one of the spec's workers has on a host, and start a worker there.
 
@@ -178,6 +178,7 @@ def launch_single_worker(
         code: Default: this process's folders and hash seed.
         uses_gpus: If False, a GPU run's worker gets no GPU. Under a controller it then reserves nothing, because the
             run's slots may belong to the next run.
+        is_brief: Treat the worker of a run without GPUs likewise.
 
     Raises:
         NoPlace: The cluster is unreachable, too small or busy, or the worker did not start.
@@ -188,7 +189,7 @@ def launch_single_worker(
     if channel is not None and channel.grant.nodes and channel.grant.count_per_bundle(needs):
         needs = needs._replace(labels={NODE_ID: channel.grant.nodes[0]})
     assigned = NODES_VARIABLE in os.environ
-    omits_gpus = bool(needs.gpu) and not uses_gpus
+    omits_gpus = is_brief or (bool(needs.gpu) and not uses_gpus)
     try:
         if omits_gpus:
             needs = _request_only_node(needs, cluster.address) if assigned else needs._replace(gpu=0.0)
