@@ -23,9 +23,10 @@ from ripieno.orchestrator.engine.storage.run_folder import SHARED_ROOT_VARIABLE,
 
 INTERVAL_S = 0.1
 WORKERS = 2
-SEARCH = {"space": {"optimizer.lr": {"log": [1e-5, 1e-3]}}, "optimizer": {"name": "adamw"}, "epochs": 3}
+ADAMW = {"name": "adamw", "lr": 1e-4}
+SEARCH = {"space": {"optimizer.lr": {"log": [1e-5, 1e-3]}}, "optimizer": ADAMW, "epochs": 3}
 VERBS: Mapping[str, tuple[str, int, Callable[[int], dict[str, Any]]]] = {
-    "train": ("epochs", 5, lambda count: {"epochs": count, "batch_size": 100, "optimizer": {"name": "adamw"}}),
+    "train": ("epochs", 5, lambda count: {"epochs": count, "batch_size": 100, "optimizer": ADAMW}),
     "search": ("trials", 8, lambda count: {**SEARCH, "trials": count, "batch_size": 200}),
     "merge": ("sources", 4, lambda count: {"parents": {"count": count, "batch_size": 200}}),
     "federate": ("clients", 20, lambda count: {"clients": count, "rounds": 1, "aggregation": "fedavg"}),
