@@ -7,13 +7,21 @@
 # A task is a whole node. It needs more CPUs than GPUs: one per worker, plus the aggregator and any data loaders.
 # The run starts once all nodes have joined Ray; the job fails if that takes more than JOIN_TIMEOUT_S (900) seconds.
 # Submit with Ripieno's environment active, from a folder that all nodes share. Two minutes before the time limit, the
-# run saves its state and stops. Submit the same command to resume it.
+# run saves its state and stops. Submit the same command to resume it. A preempted job saves too, if its partition
+# has a GraceTime and the cluster has PreemptParameters=send_user_signal.
 #SBATCH --job-name=ripieno
 #SBATCH --nodes=1
 #SBATCH --ntasks-per-node=1
 #SBATCH --cpus-per-task=8
 #SBATCH --signal=B:TERM@120
 set -euo pipefail
+
+# Otherwise Slurm sends SIGTERM to Ray's nodes and to the ranks, instead of to this script alone.
+if config=$(scontrol show config 2>/dev/null) && [[ $config =~ PreemptType\ *=\ *preempt/(qos|partition) &&
+  $config != *send_user_signal* ]]; then
+  echo "warning: a preemption of this job loses the work since its last periodic save. Ask your administrator for" \
+    "PreemptParameters=send_user_signal." >&2
+fi
 
 # Jobs that share a node need their own ports and folder. The folder holds Unix sockets, so its path must be short.
 port=$((20000 + SLURM_JOB_ID % 1200 * 10))

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -90,6 +92,11 @@ class Peers(ABC):
 
     def flush(self) -> None:  # noqa: B027
         """Send what would be lost with this process."""
+
+
+def use_device(device: torch.device) -> AbstractContextManager[object]:
+    """Make a model's GPU the current one. NCCL sends Python objects from that, which a script need not have set."""
+    return torch.cuda.device(device) if device.type == "cuda" else nullcontext()
 
 
 def list_errors() -> tuple[type[BaseException], ...]:

@@ -26,7 +26,7 @@ from torch import nn
 from ripieno._shared.ballots import Wish
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.audit.state_audit import StateAudit, is_ignored
-from ripieno.orchestrator.scripts.checkpoint_interfaces import Peers, TrainingState
+from ripieno.orchestrator.scripts.checkpoint_interfaces import Peers, TrainingState, use_device
 from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import CheckpointFolder, Manifest
 from ripieno.orchestrator.scripts.checkpointing.checkpoint_writer import CheckpointWriter, SaveFailed
 from ripieno.orchestrator.scripts.checkpointing.declared_epochs import DeclaredEpochs
@@ -156,9 +156,8 @@ class Autosave:
         self._check_at_s = inf
         self._obstacle = self._find_lasting_obstacle()
         latest = None if self._obstacle else self._folder.find_latest()
-        self._writer = CheckpointWriter(
-            settings, self._channel, estimate_size_bytes(state), latest.path.name if latest else ""
-        )
+        previous = (latest.path.name, latest.manifest.save_s) if latest else ("", 0.0)
+        self._writer = CheckpointWriter(settings, self._channel, estimate_size_bytes(state), *previous)
         if latest is not None and not self._has_joined:
             self.resumption = Resumption(latest, self._rank, self._world_size, device, self.settings, self._may_jump)
         self.audit = StateAudit(self._held.list_holdings, self._held.advise)
@@ -572,7 +571,8 @@ class Autosave:
         generators = data_order.read_global_generators(self._device)
         manifest = Manifest(self._step, self._world_size, sorted(ranks), {})
         try:
-            is_saved = self._writer.write(self._peers, self._rank, manifest, save, is_last=wish is Wish.STOP)
+            with use_device(self._device):
+                is_saved = self._writer.write(self._peers, self._rank, manifest, save, is_last=wish is Wish.STOP)
         finally:
             data_order.write_global_generators(self._device, generators)  # a library may have drawn from them
         if is_saved:
@@ -588,7 +588,7 @@ class Autosave:
             self._say(f"{'this' if wish is Wish.STOP else 'a'} stop saves nothing, because {obstacle}")
         elif wish is Wish.STOP and self._step:
             self._say(f"step {self._step:,} is saved")
-        elif wish is Wish.SAVE and stop_s > self._settings.grace_s:
+        elif wish is not Wish.STOP and self._writer.is_measured and stop_s > self._settings.grace_s:
             self._say(f"a step and a save take more than {self._settings.grace_s:g} s. Raise command.grace_s")
 
     def _wait_for_sigterm(self) -> None:

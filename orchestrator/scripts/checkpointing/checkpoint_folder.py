@@ -1,7 +1,8 @@
 """A run's automatic checkpoints on disk.
 
 Each is a folder whose manifest, written last, lists the files of all ranks. It counts only if every file has its listed
-size, so neither a killed writer nor a partial upload can produce one.
+size, so neither a killed writer nor a partial upload can produce one. Large frozen weights are written once, into
+a folder beside those that share them.
 """
 
 from __future__ import annotations
@@ -18,11 +19,12 @@ import msgspec
 from ripieno.orchestrator.engine.storage.folder_mirror import list_files
 from ripieno.orchestrator.engine.storage.safe_file_writes import sync_folder, write_durably
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.scripts.launch.autosave_channel import REACHED_FILE
+from ripieno.orchestrator.scripts.launch.autosave_channel import MANIFEST, REACHED_FILE
 
 FORMAT = 2
-MANIFEST = "manifest.json"
 REFUSAL = "not-resumable"
+FROZEN = "frozen-"
+"""Starts the name of a folder of frozen weights, and of an empty file in each checkpoint that needs it."""
 
 
 class Manifest(msgspec.Struct, frozen=True):
@@ -31,6 +33,7 @@ class Manifest(msgspec.Struct, frozen=True):
     Attributes:
         ranks: Those that were present.
         sizes: The bytes of each file, by its relative path.
+        save_s: The duration of the save, or 0.
     """
 
     step: int
@@ -38,6 +41,7 @@ class Manifest(msgspec.Struct, frozen=True):
     ranks: list[int]
     sizes: dict[str, int]
     format: int = FORMAT
+    save_s: float = 0.0
 
 
 class Checkpoint(NamedTuple):
@@ -71,7 +75,9 @@ class CheckpointFolder:
         """Make a checkpoint's files durable, and return their sizes. Raises OSError."""
         path = self.path / name
         sizes = {}
-        for file in list_files(path):
+        shared = (marker.name for marker in path.glob(f"{FROZEN}*"))
+        frozen = (f"../{folder}/{file}" for folder in shared for file in list_files(self.path / folder))
+        for file in (*list_files(path), *frozen):
             with (path / file).open("rb") as stream:
                 os.fsync(stream.fileno())
                 sizes[file] = os.fstat(stream.fileno()).st_size
@@ -88,6 +94,10 @@ class CheckpointFolder:
     def keep_only(self, *names: str) -> None:
         for path in self._list_folders():
             if path.name not in names:
+                self.remove(path.name)
+        kept = [self.path / name for name in names if name]
+        for path in self.path.glob(f"{FROZEN}*"):
+            if not any((checkpoint / path.name).exists() for checkpoint in kept):
                 self.remove(path.name)
 
     def read_reached_step(self) -> int:

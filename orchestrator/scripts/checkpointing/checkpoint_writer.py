@@ -8,11 +8,16 @@ from pathlib import Path
 from time import monotonic, time
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from ripieno.orchestrator.scripts.checkpoint_interfaces import Peers, list_errors
 from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import CheckpointFolder, Manifest
 from ripieno.orchestrator.scripts.launch.autosave_channel import AutosaveSettings, RankChannel
 
-MIN_INTERVAL_S = 60.0
+MIN_INTERVAL_S, MAX_INTERVAL_S = 60.0, 3600.0
+MAX_FIRST_INTERVAL_S = 300.0
+"""The interval until a save has been measured."""
+
 TRAINING_PER_SAVE = 60
 """The interval over the duration of a save, which thus takes 1.6% of the time."""
 
@@ -35,19 +40,24 @@ class CheckpointWriter:
     Args:
         size_bytes: An estimate for the first checkpoint.
         previous: The name of the latest complete checkpoint, or "".
+        save_s: The duration of its save, or 0 if that is unknown.
 
     Attributes:
         save_s: The duration of the latest save, or an estimate.
+        is_measured: It is no estimate.
     """
 
-    def __init__(self, settings: AutosaveSettings, channel: RankChannel, size_bytes: int, previous: str) -> None:
+    def __init__(
+        self, settings: AutosaveSettings, channel: RankChannel, size_bytes: int, previous: str, save_s: float = 0.0
+    ) -> None:
         self._folder = CheckpointFolder(Path(settings.folder))
         self._channel = channel
         self._fixed_interval_s = settings.interval_s
         self._size_bytes = size_bytes
         self._previous = previous
         self._written_at = 0.0
-        self.save_s = size_bytes / ASSUMED_BYTES_PER_S
+        self.save_s = save_s or size_bytes / ASSUMED_BYTES_PER_S
+        self.is_measured = bool(save_s)
         self.begin_interval()
 
     @property
@@ -55,7 +65,9 @@ class CheckpointWriter:
         return monotonic() >= self._due_s
 
     def begin_interval(self) -> None:
-        self._due_s = monotonic() + (self._fixed_interval_s or max(MIN_INTERVAL_S, TRAINING_PER_SAVE * self.save_s))
+        most_s = MAX_INTERVAL_S if self.is_measured else MAX_FIRST_INTERVAL_S
+        interval_s = max(MIN_INTERVAL_S, min(most_s, TRAINING_PER_SAVE * self.save_s))
+        self._due_s = monotonic() + (self._fixed_interval_s or interval_s)
 
     def write(
         self, peers: Peers, rank: int, manifest: Manifest, save: Callable[[Path], None], *, is_last: bool
@@ -64,7 +76,7 @@ class CheckpointWriter:
 
         Returns False if it can wait, and a node is still uploading the previous one.
         """
-        folder = self._folder
+        folder, began_s = self._folder, monotonic()
         ready: list[_Readiness] = _run_on_all(peers, lambda: self._prepare(manifest.step))
         is_uploaded = all(other.is_uploaded for other in ready)
         if not (is_uploaded or is_last):
@@ -78,6 +90,7 @@ class CheckpointWriter:
                 raise SaveFailed("a rank was lost meanwhile")
             for sizes in listings:
                 manifest.sizes.update(sizes)
+            manifest = replace(manifest, save_s=monotonic() - began_s)
             is_lead = rank == manifest.ranks[0]
             if len(_run_on_all(peers, lambda: folder.commit(name, manifest) if is_lead else None)) < len(listings):
                 raise SaveFailed("a rank was lost meanwhile")
@@ -88,7 +101,8 @@ class CheckpointWriter:
             folder.keep_only(name, max(other.previous for other in ready))
         self._previous = name
         self._written_at = time()
-        self._size_bytes = sum(manifest.sizes.values())
+        self._size_bytes = sum(size for file, size in manifest.sizes.items() if not file.startswith("../"))
+        self.save_s, self.is_measured = manifest.save_s, True
         return True
 
     def _prepare(self, step: int) -> _Readiness:

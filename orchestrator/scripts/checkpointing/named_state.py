@@ -18,9 +18,13 @@ from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.audit.value_digests import is_dense
 from ripieno.orchestrator.scripts.checkpoint_interfaces import TrainingState
 from ripieno.orchestrator.scripts.checkpointing.autosave import Autosave, open_autosave
+from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import FROZEN
 from ripieno.orchestrator.scripts.checkpointing.in_place_state import InPlace, has_state_dict, is_fillable
 from ripieno.orchestrator.scripts.checkpointing.loop_state import DeclaredValues, LoopState
 from ripieno.trainers.tensors.checksums import sum_bits
+
+SMALL_FROZEN_BYTES = 1 << 24
+"""Frozen parameters up to this total size are part of each checkpoint."""
 
 _registered: list[Autosave | None] = [None]
 
@@ -95,7 +99,10 @@ def _adapt(item: Any) -> Any:
 
 
 class NamedState(TrainingState):
-    """Tensors with a parameter's shape are written once if they are sharded or equal. Each rank keeps the rest."""
+    """Tensors with a parameter's shape are written once if they are sharded or equal. Each rank keeps the rest.
+
+    In a rank's record, such a tensor is replaced by its dtype or, if it is frozen, by the name of its folder.
+    """
 
     registration = "Pass it to register_state"
 
@@ -103,6 +110,8 @@ class NamedState(TrainingState):
         self._engine = model if _is_engine(model) else None
         self._in_engine = [] if self._engine is None else _list_engine_objects(model)
         self._objects = [item for item in (model, *objects) if id(item) not in map(id, self._in_engine)]
+        self._frozen_folder = ""
+        self._frozen_sums: dict[str, int] = {}  # of this rank's part of the tensors in that folder
 
     def list_objects(self) -> list[Any]:
         return [*self._in_engine, *self._objects]
@@ -119,15 +128,34 @@ class NamedState(TrainingState):
         shaped = {key: value for key, value, parameter in values if _is_shaped_like(value, parameter)}
         tensors = {key: shaped[key] for key in _list_common_keys(shaped)}
         self.has_own_parameters = len(tensors) < len(shaped)
+        fixed = (key for key, _, _, parameter in entries if key.startswith("model") and not parameter.requires_grad)
+        frozen = self._store_frozen(folder, {key: tensors[key] for key in fixed if key in tensors})
         for key, holder, name, _ in entries:
             if key in tensors:
-                holder[name] = tensors[key].dtype
-        if tensors:
-            with _open_library() as library:
-                planner = library.DefaultSavePlanner(dedup_save_to_lowest_rank=True)
-                writer = library.FileSystemWriter(folder / "tensors", per_thread_copy_ahead=0)  # pins no host memory
-                library.save(tensors, storage_writer=writer, planner=planner)
+                holder[name] = self._frozen_folder if key in frozen else tensors[key].dtype
+        _write_tensors(folder / "tensors", {key: tensor for key, tensor in tensors.items() if key not in frozen})
         return states
+
+    def _store_frozen(self, folder: Path, tensors: dict[str, Tensor]) -> set[str]:
+        """Return the keys that the folder of frozen weights has. The first save writes it. All ranks call this.
+
+        A tensor that has changed since, such as a moving average, goes into the checkpoint itself.
+        """
+        sums = _sum_local_parts(tensors)
+        is_large = sum(tensors[key].numel() * tensors[key].element_size() for key in sums) > SMALL_FROZEN_BYTES
+        is_new = not self._frozen_folder
+        changed = {key for key in tensors if key not in sums or not (is_new or sums[key] == self._frozen_sums.get(key))}
+        answers = _gather((is_large, frozenset(tensors), changed))
+        keys = tensors.keys() - {key for _, _, theirs in answers for key in theirs}
+        if not all(is_large for is_large, _, _ in answers) or len({names for _, names, _ in answers}) > 1:
+            return set()
+        if is_new:
+            _write_tensors(
+                folder.with_name(FROZEN + folder.name), {key: tensors[key] for key in tensors if key in keys}
+            )
+            self._frozen_folder, self._frozen_sums = FROZEN + folder.name, {key: sums[key] for key in keys}
+        (folder / self._frozen_folder).touch()
+        return keys
 
     def load(self, folder: Path, own: Any) -> None:
         if self._engine is not None:
@@ -136,15 +164,19 @@ class NamedState(TrainingState):
         for item in self._objects:
             if isinstance(item, Optimizer):
                 item.state.clear()  # or the device would hold it twice
-        tensors = {}
+        tensors, frozen = {}, {}
         for key, holder, name, parameter in self._list_entries(states):
             if isinstance(holder[name], torch.dtype):
                 is_weight = key.startswith("model")
                 tensors[key] = parameter.detach() if is_weight else torch.empty_like(parameter, dtype=holder[name])
                 holder[name] = tensors[key]
-        if tensors:
-            with _open_library() as library:
-                library.load(tensors, checkpoint_id=folder / "tensors")
+            elif isinstance(holder[name], str) and key.startswith("model"):
+                holder[name] = frozen[key] = parameter.detach()
+        _read_tensors(folder / "tensors", tensors)
+        if any(folder.glob(f"{FROZEN}*")):
+            self._frozen_folder = next(folder.glob(f"{FROZEN}*")).name
+            _read_tensors(folder.with_name(self._frozen_folder), frozen)
+            self._frozen_sums = _sum_local_parts(frozen)
         for item, state in zip(self._objects, states, strict=True):
             (item.load_state_dict if hasattr(item, "state_dict") else item.update)(state)
 
@@ -172,9 +204,36 @@ def _list_common_keys(tensors: dict[str, Tensor]) -> list[str]:
         return list(tensors)
     plain = {key: tensor for key, tensor in tensors.items() if not hasattr(tensor, "to_local") and is_dense(tensor)}
     own = {key: (tensor.shape, int(sum_bits([tensor.detach()]))) for key, tensor in plain.items()}
-    ranks: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(ranks, own)
+    ranks = _gather(own)
     return [key for key in tensors if key not in own or all(sums.get(key, own[key]) == own[key] for sums in ranks)]
+
+
+def _gather(message: Any) -> list[Any]:
+    if not dist.is_initialized() or dist.get_world_size() == 1:
+        return [message]
+    messages: list[Any] = [None] * dist.get_world_size()
+    dist.all_gather_object(messages, message)
+    return messages
+
+
+def _sum_local_parts(tensors: dict[str, Any]) -> dict[str, int]:
+    """Return the checksums of this rank's parts of the dense tensors."""
+    parts = {key: tensor.to_local() if hasattr(tensor, "to_local") else tensor for key, tensor in tensors.items()}
+    return {key: int(sum_bits([part.detach()])) for key, part in parts.items() if is_dense(part)}
+
+
+def _write_tensors(folder: Path, tensors: dict[str, Tensor]) -> None:
+    if tensors:
+        with _open_library() as library:
+            planner = library.DefaultSavePlanner(dedup_save_to_lowest_rank=True)
+            writer = library.FileSystemWriter(folder, per_thread_copy_ahead=0)  # pins no host memory
+            library.save(tensors, storage_writer=writer, planner=planner)
+
+
+def _read_tensors(folder: Path, tensors: dict[str, Tensor]) -> None:
+    if tensors:
+        with _open_library() as library:
+            library.load(tensors, checkpoint_id=folder)
 
 
 @contextmanager

@@ -16,7 +16,7 @@ import torch
 from torch.optim import Optimizer
 
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.scripts.checkpoint_interfaces import Peers, TrainingState, list_errors
+from ripieno.orchestrator.scripts.checkpoint_interfaces import Peers, TrainingState, list_errors, use_device
 from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import Checkpoint
 from ripieno.orchestrator.scripts.checkpointing.rank_record import EpochStart, read_record
 from ripieno.orchestrator.scripts.checkpointing.registered_settings import RegisteredSettings
@@ -73,7 +73,7 @@ class Resumption:
 
     def begin(self, state: TrainingState) -> None:
         numbers = self._settings.read()
-        with self.explain_errors(), _keep_groups(state):
+        with self.explain_errors(), _keep_groups(state), use_device(self._device):
             if self.has_begun:  # the script has the objects of the first load, and may have changed them
                 self.record = self.record._replace(own=read_record(self.checkpoint, self._rank, self._device).own)
             self.has_begun = True

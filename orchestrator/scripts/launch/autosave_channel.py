@@ -23,6 +23,9 @@ AUTOSAVE = "RIPIENO_AUTOSAVE"
 REACHED_FILE = "latest-step"
 """Beside the checkpoints: the number of steps that the latest start has finished."""
 
+MANIFEST = "manifest.json"
+"""In each checkpoint: the list of its files."""
+
 PUBLISH_S = 15.0
 
 
@@ -147,7 +150,7 @@ class NodeChannel:
     @property
     def has_unreached_checkpoint(self) -> bool:
         """True if an earlier start has saved, and no rank of this one has come to its loop."""
-        has_saved = bool(self.settings.folder) and any(Path(self.settings.folder).glob("*/manifest.json"))
+        has_saved = bool(self.settings.folder) and any(Path(self.settings.folder).glob(f"*/{MANIFEST}"))
         return has_saved and not self._read_statuses()
 
     def request_stop(self) -> None:

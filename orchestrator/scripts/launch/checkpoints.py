@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from posixpath import normpath
 from shutil import rmtree
 from threading import Event, Thread
 
@@ -14,6 +16,7 @@ from ripieno.orchestrator.engine.storage.file_store import OUTAGE_S, Storage, re
 from ripieno.orchestrator.engine.storage.folder_mirror import FolderMirror, list_files
 from ripieno.orchestrator.engine.storage.run_folder import AUTOSAVE_PART, LEASES
 from ripieno.orchestrator.engine.storage.storage_lease import read_fence
+from ripieno.orchestrator.scripts.launch.autosave_channel import MANIFEST
 
 QUIET_S = 5.0
 """Interval between uploads. A file that changed within it is still being written, and waits for the next."""
@@ -24,6 +27,8 @@ def mirror_checkpoints(
     uri: str, folder: Path, stopped: Callable[[], bool], on_uploaded: Callable[[float], object] = bool
 ) -> Iterator[None]:
     """Download the checkpoints into `folder`, upload its changes until the block ends, and then delete it.
+
+    Of the automatic checkpoints, only the newest complete one is downloaded.
 
     Args:
         on_uploaded: Gets the Unix time up to which the bucket has all files of the subfolders, whenever that grows.
@@ -44,7 +49,16 @@ def mirror_checkpoints(
 
     storage = retry_storage(uri, lambda: Storage(uri, require_lease), OUTAGE_S, stopped)
     mirror, ended = FolderMirror(folder, storage), Event()
-    retry_storage(uri, lambda: mirror.download(storage.list_sizes().keys() - mirror.copied.keys()), OUTAGE_S, stopped)
+    superseded: set[str] = set()  # automatic checkpoints that only the bucket has
+
+    def download() -> None:
+        sizes = storage.list_sizes()
+        superseded.clear()
+        superseded.update(_list_superseded(storage, sizes) if part == f"/{AUTOSAVE_PART}" else ())
+        mirror.download(sizes.keys() - superseded - mirror.copied.keys())
+
+    retry_storage(uri, download, OUTAGE_S, stopped)
+    downloaded = set(mirror.copied)
 
     def read_versions() -> dict[str, tuple[int, int]]:
         return {name: mirror.read_version(name) for name in list_files(folder)}
@@ -57,6 +71,9 @@ def mirror_checkpoints(
             on_uploaded(listed_at)
         if now.keys() <= mirror.copied.keys() and (now or ended.is_set()):  # a successor is in the bucket
             mirror.remove(mirror.copied.keys() - now.keys())
+            if any(name.endswith(f"/{MANIFEST}") for name in now.keys() - downloaded):
+                mirror.remove(superseded)
+                superseded.clear()
 
     def upload_regularly() -> None:
         is_failing = False
@@ -81,3 +98,14 @@ def mirror_checkpoints(
         thread.join()
     retry_storage(uri, lambda: upload(read_versions()), OUTAGE_S, stopped)
     rmtree(folder, ignore_errors=True)
+
+
+def _list_superseded(storage: Storage, sizes: Mapping[str, int]) -> set[str]:
+    """Return the files in subfolders that the newest complete checkpoint does not need. Raises OSError."""
+    for manifest in sorted((name for name in sizes if name.partition("/")[2] == MANIFEST), reverse=True):
+        with suppress(FileNotFoundError, ValueError, LookupError):  # it is being written, or was deleted
+            listed = json.loads(bytes(storage.read(manifest)))["sizes"]
+            needed = {normpath(f"{manifest}/../{name}"): size for name, size in listed.items()}
+            if needed.items() <= sizes.items():
+                return {name for name in sizes if "/" in name} - needed.keys() - {manifest}
+    return set()
