@@ -112,6 +112,8 @@ def _is_occupied(nvml: Any, gpu: str, list_own: ListOwn) -> bool:
     excess_bytes: float = memory.used - OCCUPIED_SHARE * memory.total
     if excess_bytes < 0 or (gpu.isdecimal() and not _has_cudas_order(nvml)):
         return False
+    if _sees_host_pids() and not nvml.nvmlDeviceGetComputeRunningProcesses(handle):
+        return False  # as on GH200, whose GPU memory can hold the page cache
     own = set(filter(_has_opened_gpu, list_own()))
     if not own:
         return True

@@ -68,10 +68,19 @@ def _sample_gpus() -> Sequence[GpuUsage]:
     for gpu in read_visible_gpus() or ():
         with suppress(nvml.NVMLError):
             handle = find_gpu_handle(nvml, gpu)
-            memory = nvml.nvmlDeviceGetMemoryInfo(handle)
             busy_percent = nvml.nvmlDeviceGetUtilizationRates(handle).gpu
-            samples.append(GpuUsage(gpu, busy_percent, memory.used, 100 * memory.used / max(1, memory.total)))
+            used_bytes, total_bytes = _read_gpu_memory(nvml, handle)
+            samples.append(GpuUsage(gpu, busy_percent, used_bytes, 100 * used_bytes / max(1, total_bytes)))
     return samples
+
+
+def _read_gpu_memory(nvml: Any, handle: Any) -> tuple[int, int]:
+    """Return the used and the total bytes. A GPU without such figures, as in DGX Spark, uses the host's memory."""
+    with suppress(nvml.NVMLError):
+        memory = nvml.nvmlDeviceGetMemoryInfo(handle)
+        return memory.used, memory.total
+    machine = measure_machine()
+    return machine.used_bytes, machine.memory_bytes
 
 
 def find_gpu_handle(nvml: Any, gpu: str) -> Any:

@@ -15,7 +15,8 @@ MEASURED_SHARE = 0.08
 
 MARGIN_SHARE = 0.02
 MARGIN_BYTES = 10**9
-"""A node is short if its headroom is below both of these."""
+LARGE_MARGIN_SHARE = 0.0025
+"""A node is short if its headroom is below both of the first two, or below the third."""
 
 LOOKAHEAD_S = 0.5
 FAST_MARGIN_SHARE = 0.05
@@ -61,7 +62,7 @@ def parse_threshold(system_config: Mapping[str, object], environment: Mapping[st
 
 def find_margin_bytes(total_bytes: int, growth_bytes_per_s: float = 0.0) -> float:
     """Return the headroom below which a node is short."""
-    steady_bytes = min(MARGIN_SHARE * total_bytes, MARGIN_BYTES)
+    steady_bytes = max(min(MARGIN_SHARE * total_bytes, MARGIN_BYTES), LARGE_MARGIN_SHARE * total_bytes)
     return max(steady_bytes, min(growth_bytes_per_s * LOOKAHEAD_S, FAST_MARGIN_SHARE * total_bytes))
 
 

@@ -33,6 +33,9 @@ MULTI_NODE_HINT = (
     "To use several nodes, run `ray start --head` here and `ray start --address=HOST:6379` on each other node, then "
     "set RAY_ADDRESS"
 )
+FIRST_DRIVERS = {12: 525, 13: 580}
+"""By major version of CUDA."""
+
 MAX_RAY_TMPDIR_LENGTH = 40
 """In characters. Ray appends about 60, and a Unix socket path is limited to 107."""
 
@@ -174,11 +177,33 @@ def _check_gpus() -> Finding:
     if gpu := find_accelerator():
         names = [get_device_name(torch.device(gpu.type, index)) for index in range(torch.accelerator.device_count())]
         return Finding("GPUs", ", ".join(names))
+    if too_old := check_driver(torch.version.cuda):
+        return too_old
     if shutil.which("nvidia-smi"):
         return Finding(
             "GPUs", "nvidia-smi exists, but torch finds no GPU", "Install a torch build that matches the CUDA driver."
         )
     return Finding("GPUs", "none on this machine")
+
+
+def check_driver(cuda: str | None) -> Finding | None:
+    """Report NVIDIA's driver if it is too old for a build of PyTorch for this version of CUDA."""
+    from ripieno.cluster import host_usage
+
+    if not cuda or (nvml := host_usage.load_nvml()) is None:
+        return None
+    try:
+        driver, supported = nvml.nvmlSystemGetDriverVersion(), nvml.nvmlSystemGetCudaDriverVersion() // 1000
+    except nvml.NVMLError:
+        return None
+    if supported >= (needed := int(cuda.partition(".")[0])):
+        return None
+    newer = f"driver {FIRST_DRIVERS[needed]} or later" if needed in FIRST_DRIVERS else f"a driver for CUDA {needed}"
+    return Finding(
+        "GPUs",
+        f"NVIDIA's driver {driver} is too old for this PyTorch, which is built for CUDA {cuda}",
+        f"Install {newer}, or a PyTorch build for CUDA {supported}.",
+    )
 
 
 def check_rdma(adapters: Path = Path("/sys/class/infiniband")) -> Iterator[Finding]:

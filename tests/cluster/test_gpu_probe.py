@@ -2,11 +2,14 @@
 
 import os
 from threading import Event
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
-from ripieno.cluster import gpu_probe
+from ripieno.cluster import gpu_probe, host_usage
 from ripieno.cluster.gpu_probe import ProbeResult, find_occupied_gpus, probe_gpus
+from ripieno.orchestrator.cli.doctor_command import check_driver
 from tests.support import breakable_gpus
 from tests.support.nvml_stand_in import NVML, fill_memory
 
@@ -69,6 +72,36 @@ def test_only_foreign_processes_occupy_a_gpu(tmp_path, monkeypatch, foreign, own
     monkeypatch.setattr(gpu_probe, "_sees_host_pids", lambda: not is_in_container)
     fill_memory(tmp_path, 1, {1: foreign, 2 if is_in_container else 7: own or 0})
     assert find_occupied_gpus(["0", "1"], lambda: [7]) == ["1"] * is_occupied
+
+
+def test_a_gpu_whose_memory_holds_the_page_cache_is_not_occupied(monkeypatch):
+    monkeypatch.setattr(gpu_probe, "_sees_host_pids", lambda: True)
+    monkeypatch.setattr(NVML, "nvmlDeviceGetMemoryInfo", lambda gpu: SimpleNamespace(used=95, total=100))
+    assert not find_occupied_gpus(["0"])
+
+
+def test_a_gpu_without_memory_of_its_own_reports_its_use_and_the_hosts_memory(monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    monkeypatch.setattr(host_usage, "load_nvml", lambda: NVML)
+    monkeypatch.setattr(NVML, "nvmlDeviceGetMemoryInfo", Mock(side_effect=NVML.NVMLError))
+    monkeypatch.setattr(NVML, "nvmlDeviceGetUtilizationRates", lambda gpu: SimpleNamespace(gpu=80))
+    host = host_usage.HostSampler().sample(1)
+    assert [(gpu.busy_percent, gpu.memory_percent) for gpu in host.gpus] == [
+        (80, pytest.approx(host.memory_percent, abs=10))
+    ]
+
+
+@pytest.mark.parametrize(("driver_cuda", "is_too_old"), [(12080, True), (13000, False)])
+def test_the_doctor_names_a_driver_that_is_too_old(monkeypatch, driver_cuda, is_too_old):
+    nvml = SimpleNamespace(
+        NVMLError=OSError,
+        nvmlSystemGetCudaDriverVersion=lambda: driver_cuda,
+        nvmlSystemGetDriverVersion=lambda: "570.86",
+    )
+    monkeypatch.setattr(host_usage, "load_nvml", lambda: nvml)
+    finding = check_driver("13.0")
+    assert (finding is not None) == is_too_old
+    assert finding is None or all(part in f"{finding.found} {finding.advice}" for part in ("570.86", "580", "CUDA 12"))
 
 
 def test_mixed_models_whose_indexes_may_differ_are_not_judged(tmp_path, monkeypatch):

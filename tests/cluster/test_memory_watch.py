@@ -5,6 +5,7 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack
+from threading import Event
 
 import pytest
 
@@ -98,6 +99,20 @@ def node(monkeypatch):
     wait_until(lambda: not any(str(tag) in notice for notice in read_notices() for tag in node.tags))
 
 
+@pytest.fixture(params=["small", "large", "too large to read"])
+def _process_size(request, monkeypatch):
+    """The PSS of a process with hundreds of GB takes longer to read than a leak takes to fill the node."""
+    has_ended = Event()
+    if request.param != "small":
+        monkeypatch.setattr(member_processes, "EXACT_BYTES", 0)
+        monkeypatch.setattr(member_processes, "_shared_pages", type(member_processes._shared_pages)())
+    if request.param == "too large to read":
+        monkeypatch.setattr(member_processes, "_measure_process", lambda pid: has_ended.wait())
+    yield
+    has_ended.set()
+
+
+@pytest.mark.usefixtures("_process_size")
 def test_only_the_member_furthest_above_its_reservation_ends(node):
     within = node.start(120, reserved_mb=150)
     with_loaders = node.start(40, forks=3)
@@ -152,8 +167,9 @@ def test_a_searchs_aggregator_may_use_what_its_workers_have_left():
 
 
 def test_the_margin_of_a_large_node_is_small_unless_it_fills_quickly():
-    assert find_margin_bytes(2000 * GB) == GB
-    assert find_margin_bytes(2000 * GB, 10 * GB) == 5 * GB
+    assert find_margin_bytes(200 * GB) == GB
+    assert find_margin_bytes(200 * GB, 10 * GB) == find_margin_bytes(2000 * GB) == 5 * GB
+    assert find_margin_bytes(2000 * GB, 40 * GB) == 20 * GB
     assert find_margin_bytes(8 * GB, 10 * GB) == 400 * MB
 
 

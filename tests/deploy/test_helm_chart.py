@@ -217,3 +217,14 @@ def test_the_head_has_no_capacity_for_an_engine():
         .to_resource_dict()
     )
     assert not {"CPU", "memory"} & set(offered)
+
+
+@pytest.mark.parametrize(
+    ("shared", "limit", "expected"),
+    [("2Gi", "8Gi", "2Gi"), ("64Gi", "8Gi", "6144Mi"), ("1Ti", "4096Mi", "3072Mi"), ("64Gi", "8G", "64Gi")],
+)
+def test_shared_memory_cannot_get_the_controller_killed(shared, limit, expected):
+    found = find_pods({"sharedMemory": shared, "controller": {"resources": {"limits": {"memory": limit}}}})
+    for pod, size in (("controller", expected), ("ray-worker", shared)):
+        (volume,) = (volume for volume in found[pod]["volumes"] if volume["name"] == "shared-memory")
+        assert volume["emptyDir"]["sizeLimit"] == size

@@ -1,3 +1,15 @@
+{{/* A size in Mi, Gi or Ti as MiB, and any other as 0. */}}
+{{- define "ripieno.mebibytes" -}}
+{{- $size := toString . }}
+{{- mul (regexFind "^[0-9]+" $size | int64) (get (dict "Mi" 1 "Gi" 1024 "Ti" 1048576) (regexReplaceAll "^[0-9]+" $size "") | default 0) }}
+{{- end }}
+
+{{/* A run that fills /dev/shm stops and can be resumed. At the memory limit, the controller and all runs are killed. */}}
+{{- define "ripieno.controllerSharedMemory" -}}
+{{- $most := div (mul 3 (include "ripieno.mebibytes" (dig "limits" "memory" "" (.Values.controller.resources | default dict)))) 4 }}
+{{- if and $most (gt (include "ripieno.mebibytes" .Values.sharedMemory | int64) $most) }}{{ $most }}Mi{{ else }}{{ .Values.sharedMemory }}{{ end }}
+{{- end }}
+
 {{- define "ripieno.controllerPod" -}}
 {{- $alone := eq (int .Values.controller.replicas) 1 }}
 {{- include "ripieno.pod" . }}
@@ -63,7 +75,7 @@ volumes:
   - name: state
     persistentVolumeClaim: {claimName: {{ .Release.Name }}-state}
   - name: shared-memory
-    emptyDir: {medium: Memory, sizeLimit: {{ .Values.sharedMemory }}}
+    emptyDir: {medium: Memory, sizeLimit: {{ include "ripieno.controllerSharedMemory" . }}}
 {{- end }}
 
 {{- if and (gt (int .Values.controller.replicas) 1) (ne .Values.state.accessMode "ReadWriteMany") }}
