@@ -59,7 +59,7 @@ LAZY_IMPORTS = (
     "ray._common.usage.usage_lib",
     "sqlalchemy.dialects.sqlite",
 )
-CHECKED_TYPES = (
+CHECKED_TYPES: tuple[type, ...] = (
     *(NoneType, bool, int, float, str, bytes, list, tuple, dict, map, filter),
     *(GeneratorType, PosixPath, BufferedReader, OrderedDict, type(OrderedDict().values())),
 )
