@@ -277,6 +277,8 @@ GOALS = (
             subtract("accuracy %", "method", "ensemble", baseline, {"case": "trials"}), "≥", 0.5)
       for baseline, text in (("best trial", "the best trial"), ("one long fine-tune", "one long fine-tune"))),
     # Scheduling and scale
+    Check("fine_tuning_memory", "The engine's peak memory at ten times the trials, clients or sources, over the usual",
+          select("growth"), "≤", 1.2),
     Check("scheduler", "The default policy if 10 % of the jobs resume: mean completion time over fair share's",
           select(COMPLETION, {"resuming, %": 10}), "≤", 1),
     Check("scheduler", "The same if all jobs resume", select(COMPLETION, {"resuming, %": 100}), "≤", 0.65),

@@ -378,6 +378,11 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"Part": "part", "Ripieno, MB": "ripieno, MB", "Plain loop, MB": "plain, MB"},
         where=lambda row: row["ripieno, MB"] + row["plain, MB"] > 0,
     ),
+    "engine_memory": Table(
+        "fine_tuning_memory --part engine", "fine_tuning_memory_engine",
+        {"Verb": "verb", "Usual count": "usual count", "Copies": "copies", "Of those shared": "of those shared",
+         "Copies at ten times the count": "copies at ten times", "Of those shared ": "shared at ten times"},
+    ),
     "goodput": Table(
         "goodput", "goodput",
         {"System": "system", "Runs": "runs", "Kills": "kills", "Time lost, %": with_range("lost, %"),

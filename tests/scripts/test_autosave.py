@@ -80,6 +80,8 @@ def case(loop, *marks, **options):
         case("epochs", wrapper="backup", ranks=2, dropout=0),
         case("counters", SOAK, wrapper="backup", ranks=2, dropout=0),
         case("counters", SOAK, wrapper="ddp", ranks=2, accumulate=1),
+        case("counters", SOAK, wrapper="ddp", ranks=2, data="with a frozen base"),
+        case("counters", SOAK, wrapper="fsdp", ranks=2, data="with a frozen base"),
         case("counters", SOAK, data="workers"),
         case("counters", SOAK, data="stream"),
         case("while", SOAK, wrapper="backup", ranks=2, data="stream"),

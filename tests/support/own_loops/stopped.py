@@ -71,6 +71,8 @@ class Training:
         random.seed(0)
         self.loader = self.make_loader(data)
         self.net = nn.Sequential(nn.Linear(4, 8), nn.Dropout(dropout), nn.Linear(8, 2))
+        if data == "with a frozen base":
+            self.net.base = nn.Parameter(torch.randn(2100, 2100), requires_grad=False)
         self.device = "cpu"
         if data == "on the GPU":
             self.device = torch.accelerator.current_accelerator()
