@@ -1,5 +1,6 @@
 """Entry points and import paths of child processes."""
 
+import ctypes
 import importlib
 import os
 import sys
@@ -37,3 +38,13 @@ def reopen_standard_streams() -> None:
     encoding = sys.stdout.encoding if sys.stdout else None
     out, err = (os.fdopen(number, "w", 1, encoding, "backslashreplace", closefd=False) for number in (1, 2))
     vars(sys).update(stdout=out, __stdout__=out, stderr=err, __stderr__=err)
+
+
+def pack_module_names() -> None:
+    """Replace the keys of `sys.modules` by copies that lie side by side, before children are forked.
+
+    A loop over the keys, as in cloudpickle, changes their reference counts, and would copy a page for every other one.
+    """
+    for name in [*sys.modules]:
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(name))  # freeing it would leave a free block
+        sys.modules[name.encode().decode()] = sys.modules.pop(name)

@@ -9,6 +9,8 @@ import ctypes
 import gc
 import sys
 
+from ripieno.cluster.child_process_entry_points import pack_module_names
+
 OBJECT_SIZES = range(16, 513, 16)  # the size classes of Python's allocator
 BYTES_PER_SIZE = 512 << 10
 MALLOC_SIZES = (4096, 1024, 256, 64, 24)
@@ -24,17 +26,7 @@ def fill_free_blocks() -> None:
     for size in OBJECT_SIZES:
         for _ in range(BYTES_PER_SIZE // size):
             ctypes.pythonapi.PyObject_Malloc(ctypes.c_size_t(size))
-    _pack_module_names()
+    pack_module_names()
     for size in MALLOC_SIZES:
         for _ in range(BYTES_PER_MALLOC_SIZE // size):
             ctypes.pythonapi.PyMem_RawMalloc(ctypes.c_size_t(size))
-
-
-def _pack_module_names() -> None:
-    """Replace the keys of `sys.modules` by copies that lie side by side.
-
-    A loop over the keys, as in cloudpickle, changes their reference counts, and would copy a page for every other one.
-    """
-    for name in [*sys.modules]:
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(name))  # freeing it would leave a free block
-        sys.modules[name.encode().decode()] = sys.modules.pop(name)
