@@ -54,6 +54,7 @@ NOT_LIMITS = {
     *("admin_service.MAX_DAYS", "federated_site_commands.MAX_DAYS", "round_observer.MAX_WAIT_S"),  # bounds of arguments
     *("server.CACHE_S", "minimal_ray_node.IDLE_WORKER_S"),  # caches
     "trial_executor.LONGEST_WAIT_S",  # one turn of a loop
+    "checkpoint_writer.MAX_INTERVAL_S",  # the time between two saves, at which nothing is given up
     "key_and_certificate_generation.BACKDATED",
     "clock_readings.WALL_S",  # tells a reading of the clock from other numbers
 }
