@@ -279,6 +279,8 @@ GOALS = (
     # Scheduling and scale
     Check("fine_tuning_memory", "The engine's peak memory at ten times the trials, clients or sources, over the usual",
           select("growth"), "≤", 1.2),
+    Check("fine_tuning_memory", "The engine's peak in a search, a merge and a federation of DistilBERT, GiB",
+          select("engine, GiB"), "≤", 4),
     Check("scheduler", "The default policy if 10 % of the jobs resume: mean completion time over fair share's",
           select(COMPLETION, {"resuming, %": 10}), "≤", 1),
     Check("scheduler", "The same if all jobs resume", select(COMPLETION, {"resuming, %": 100}), "≤", 0.65),

@@ -383,6 +383,10 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"Verb": "verb", "Usual count": "usual count", "Copies": "copies", "Of those shared": "of those shared",
          "Copies at ten times the count": "copies at ten times", "Of those shared ": "shared at ten times"},
     ),
+    "engine_memory_distilbert": Table(
+        "fine_tuning_memory --part distilbert", "fine_tuning_memory_distilbert",
+        {"Run": "run", "Engine, GiB": "engine, GiB", "Of that shared": "of that shared"},
+    ),
     "goodput": Table(
         "goodput", "goodput",
         {"System": "system", "Runs": "runs", "Kills": "kills", "Time lost, %": with_range("lost, %"),
