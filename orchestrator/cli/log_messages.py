@@ -47,9 +47,11 @@ SENTENCES = {
     "code_changed": "{files} changed since the run's code was recorded, so this start uses version {version}",
     "code_copied_in_part": "{folder} has too much code, so the run keeps only {files} files and reads the others where "
     "they are. Start from the project's own folder",
+    "code_withheld": "{reason}",
     "code_not_recorded": "could not record the command's code",
     "source_code_changed": "{files} changed since the training of {runs}",
     # files
+    "values_not_moved": "weights that are not in use stay in memory, because the disk takes none ({error})",
     "snapshot_written": "writing a snapshot took {took_s} s; the next one is due in {next_in_s} s",
     "snapshot_passed_over": "skipped a snapshot",
     "torn_tail_cut": "removed an incomplete last record of {lost_bytes} bytes from {file}, at offset {offset}",

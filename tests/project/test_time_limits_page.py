@@ -55,6 +55,7 @@ NOT_LIMITS = {
     "job_request.MAX_GRACE_S",  # a bound of a job's variable
     *("server.CACHE_S", "minimal_ray_node.IDLE_WORKER_S"),  # caches
     "trial_executor.LONGEST_WAIT_S",  # one turn of a loop
+    "checkpoint_writer.MAX_INTERVAL_S",  # the time between two saves, at which nothing is given up
     "key_and_certificate_generation.BACKDATED",
     "clock_readings.WALL_S",  # tells a reading of the clock from other numbers
 }

@@ -56,6 +56,11 @@ class RunFolder:
         return self.path / "resubmission.json"
 
     @property
+    def withheld(self) -> Path:
+        """The secrets that the journal of a restored run lacks; see `withheld_values`."""
+        return self.path / "withheld.json"
+
+    @property
     def code(self) -> Path:
         """The versions of the run's source files; see `code_copies`."""
         return self.path / "code"
@@ -76,6 +81,11 @@ class RunFolder:
     @property
     def values(self) -> Path:
         return self.path / "values"
+
+    @property
+    def spilled(self) -> Path:
+        """The values that have left a running engine's memory; see `MemoryBudget`."""
+        return self.path / ".spilled"
 
     @property
     def kept(self) -> Path:
