@@ -396,6 +396,17 @@ class OverlapUnsafe(TrainersError):
         )
 
 
+class BatchDivided(TrainersError):
+    """A pass ran out of memory when its work item could no longer start again. The next one uses the new `sizes`."""
+
+    def __init__(self, notice: str, sizes: dict[str, int]) -> None:
+        super().__init__(notice, sizes)
+        self.notice, self.sizes = notice, sizes
+
+    def __str__(self) -> str:
+        return self.notice
+
+
 class Interrupted(TrainersError):
     """A work item was canceled after `done` of `total` micro-batches. This is not a failure."""
 

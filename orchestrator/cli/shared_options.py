@@ -64,7 +64,8 @@ Resources = Annotated[
     typer.Option(
         "--set",
         metavar="KEY=VALUE",
-        help="Change a setting under `resources` in the spec, such as --set resources.per_worker.gpu=4. Repeatable.",
+        help="Change a setting under `resources`, such as --set resources.per_worker.gpu=4, or one that only affects "
+        "memory: micro_batch_size, evaluation_batch_size, activation_checkpointing or loader. Repeatable.",
     ),
 ]
 Check = Annotated[bool, typer.Option("--check", help="Validate the spec and print the plan without starting.")]

@@ -25,6 +25,7 @@ from ripieno.orchestrator.spec.federate_section import Federate, name_earlier_ag
 from ripieno.orchestrator.spec.federated_search import count_first_population, expand_federated_search
 from ripieno.orchestrator.spec.federated_server_section import Serve
 from ripieno.orchestrator.spec.flower_section import WORKER_TASK, Flower
+from ripieno.orchestrator.spec.memory_overrides import MemoryOverrides
 from ripieno.orchestrator.spec.merge_section import Merge
 from ripieno.orchestrator.spec.performance_options import Compile, Loader, Profile, Sparse, Watch, read_switch
 from ripieno.orchestrator.spec.predict_section import Predict
@@ -236,7 +237,9 @@ class Spec(OneVerb):
         description="what to do about nondeterministic torch operations. `strict` raises an error, `warn` logs a "
         "warning, and `off` allows them. `ripieno replay` can verify the run's weights only with `strict`",
     )
-    evaluation_batch_size: int = Field(default=250, ge=1, le=1000, description="batch size for evaluation")
+    evaluation_batch_size: int = Field(
+        default=250, ge=1, le=1000, description="batch size for evaluation. A batch that does not fit is divided"
+    )
     evaluation_precision: Literal["float32", "bfloat16", "float16"] = Field(
         default="float32", description="autocast precision for evaluation"
     )
@@ -275,6 +278,7 @@ class Spec(OneVerb):
     inject: Inject = Field(default=Inject(), description="fault injection, for demonstrations")
     behavior: SkipJsonSchema[int] = Field(default=BEHAVIOR, ge=1, le=BEHAVIOR)  # recorded by Ripieno, not by users
     _first_resources: Resources | None = None  # set if a resume changed `resources`
+    _memory_overrides: tuple[MemoryOverrides, ...] = ()  # by stage, if a resume changed any
 
     def resume_with(self, resources: Resources) -> Spec:
         """Copy the spec for a resume with other resources; see `as_started`.

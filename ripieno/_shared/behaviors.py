@@ -368,6 +368,12 @@ follows_speed_jumps = _since(7)
 takes_over_early = _since(7)
 """With `train.balance`, workers that are done compute the batches of a late one if that is faster than waiting."""
 
+pins_repeated_passes = _since(7)
+"""A step that is repeated from the log asks for its original pass sizes, even if its batches were not divided."""
+
+spares_blocks_of_adapted_workers = _since(7)
+"""A gradient that fails while its worker turns to smaller passes, or stops overlapping, is not its batch's fault."""
+
 # -- Version 7: federate -----------------------------------------------------------------------------------------------
 
 learns_server_step_by_default = _since(7)

@@ -138,7 +138,7 @@ class ProxyData(Protocol):
         """
 
     def batches(self, batch_size: int, epochs: int) -> Iterator[Any]:
-        """Iterate over the samples.
+        """Iterate over the samples. A batch that does not fit in memory is only good for `loss_and_gradient`.
 
         Args:
             batch_size: Samples per batch.

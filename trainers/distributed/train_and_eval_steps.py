@@ -162,7 +162,8 @@ class _GangShares(Shares):
 
 def collect_across_ranks(model: GangModel, split: Split, samples: range, context: Context, ranks: Ranks) -> MetricState:
     """Run `collect_metrics` with the samples split among the ranks. Every rank gets the combined result."""
-    own, size = ranks.select_samples(torch.tensor(samples)).tolist(), context.evaluation_batch
+    own = ranks.select_samples(torch.tensor(samples)).tolist()
+    size = context.division.get_evaluation_size(context.evaluation_batch)
     with _free_casts(model, context.evaluation_precision, context, is_training=False):
         collected = collect_metrics(
             model, split, range(own[0], own[-1] + 1) if own else range(0), context, within=model.loss_module

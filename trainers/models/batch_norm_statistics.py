@@ -34,9 +34,11 @@ def update_batch_norm(
         layer.reset_running_stats()
         layer.momentum = None  # cumulative average over all batches
         layer.train()
-    with torch.no_grad():
-        for batch in batches:
-            task.loss(module, batch)
-    for layer, momentum in zip(layers, momenta, strict=True):
-        layer.momentum = momentum
+    try:
+        with torch.no_grad():
+            for batch in batches:
+                task.loss(module, batch)
+    finally:  # the work may be repeated with smaller batches
+        for layer, momentum in zip(layers, momenta, strict=True):
+            layer.momentum = momentum
     module.eval()

@@ -49,7 +49,8 @@ def compress_model(inputs: Mapping[str, Tensors], params: Mapping[str, Json], co
     flat = context.model(request.model)
     layout, selected = flat.layout, select_parameters(flat.module, request.layers, request.skip)
     model = CompressibleModel(flat, inputs["weights"], selected, request.samples, context)
-    with seed_rngs(derive_seed(context.seed, "compress", 0), context.device):  # the same for every candidate
+    seed = derive_seed(context.seed, "compress", 0)  # the same for every candidate
+    with seed_rngs(seed, context.device), context.division.guard_evaluation():
         apply_pipeline(build_pipeline(request.methods), model)
     file = {COMPRESSED: pack_model(model.tensors, entropy=model.entropy_coded)}
     del model

@@ -21,6 +21,7 @@ from ripieno.trainers.tasks.lightning import LightningTask
 from ripieno.trainers.tasks.losses import BatchLoss, compute_loss
 from ripieno.trainers.tasks.metric_accumulation import LOST, SAMPLES, WEIGHT, MetricState, has_summary
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.batch_division import is_out_of_memory
 from ripieno.trainers.training.worker_context import Context
 
 NEGATIVE_FLIPS = "negative_flips"
@@ -127,16 +128,29 @@ def collect_metrics(
         MetricsInvalid: The task returned invalid metrics.
     Memory: One batch's forward pass, plus the per-sample rows that the task returns.
     """
-    collected = MetricState() if collected is None else collected
-    if isinstance(samples, range):
-        samples = torch.arange(samples.start, samples.stop, samples.step)
+    indices = torch.arange(samples.start, samples.stop, samples.step) if isinstance(samples, range) else samples
+    if collected is not None:
+        return _add_metrics(model, split, indices, context, collected, within)
+    return context.division.repeat_evaluation(
+        lambda: _add_metrics(model, split, indices, context, MetricState(), within)
+    )
+
+
+def _add_metrics(
+    model: LoadedModel,
+    split: Split,
+    samples: Tensor,
+    context: Context,
+    collected: MetricState,
+    within: Callable[[Callable[[], Any]], Any],
+) -> MetricState:
     with context.evaluation_mode():
         model.module.eval()
         for size, batch in context.batches(split, samples):
             try:
                 metrics = within(partial(context.task._bind_split(split).metrics, model.module, batch))
             except Exception as error:
-                if not _is_numeric_failure(
+                if is_out_of_memory(error) or not _is_numeric_failure(
                     error, partial(within, partial(compute_loss, context.task, model.module, batch))
                 ):
                     raise

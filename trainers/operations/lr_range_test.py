@@ -42,6 +42,8 @@ def run_range_test(inputs: Mapping[str, Tensors], params: Mapping[str, Json], co
         2020, arXiv:2004.14696.
     """
     request = msgspec.convert(params, RangeTestParams)
+    if request.micro_batch_size == request.batch_size:  # the engine's default, which does not forbid dividing
+        request = msgspec.structs.replace(request, micro_batch_size=None)
     model = context.model(request.model)
     model.load(inputs["weights"])
     optimizer, hooks = model.optimizer(request.optimizer), LoopHooks(model, context, {}, local=True)

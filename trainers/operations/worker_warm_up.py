@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -74,7 +75,7 @@ def _prepare_worker(request: PrepareParams, context: Context) -> Mapping[str, fl
         context.prepare_cutter()  # its model is freed before the next is built
         metrics["rehearsed"] = 0.0
         with suppress(Exception), mute_logging():  # the user's code may raise anything
-            metrics |= _warm_up(request, request.model, context)
+            metrics |= context.division.repeat(partial(_warm_up, request, request.model, context))
             metrics["rehearsed"] = 1.0
     return {**metrics, "parameters": float(context.outline(request.model).layout.parameters)}
 

@@ -16,9 +16,10 @@ from ripieno.trainers.data.proxy_sampling import ProxySamples
 from ripieno.trainers.models.batch_norm_statistics import find_batch_norms, update_batch_norm
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.losses import compute_loss, compute_mean_loss
+from ripieno.trainers.tasks.losses import compute_mean_loss
 from ripieno.trainers.tasks.metric_accumulation import MetricState
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.divisible_batches import iter_passes, load_divisible, run_divisible_backward
 from ripieno.trainers.training.local_training_results import TrainingPlan
 from ripieno.trainers.training.subset_loader import SubsetLoader
 from ripieno.trainers.training.training_loop_options import TrainOptions
@@ -84,17 +85,13 @@ class Proxy:
         """Return the loss and the flat gradient [P], in eval mode so that buffers do not change."""
         model = self._load_for_evaluation(weights)
         with self.context.randomness():
-            loss, weight = compute_loss(self.context.task, model.module, batch)
-            if weight:
-                loss.backward()
-        return loss.item(), model.take_gradient()[PARAMETERS]
+            loss = run_divisible_backward(self.context, model.module, batch)
+        return loss, model.take_gradient()[PARAMETERS]
 
     def run_training_pass(self, weights: Tensors, batch: Any) -> tuple[Tensor, Tensors]:
         """Return the flat gradient [P] in training mode, and the buffers after that pass. Uses the global RNGs."""
         model = self._load_model(weights)
-        loss, weight = compute_loss(self.context.task, model.module, batch)
-        if weight:
-            loss.backward()
+        run_divisible_backward(self.context, model.module, batch)
         taken = model.take_gradient()
         return taken[PARAMETERS], {name: tensor for name, tensor in taken.items() if name.startswith(BUFFER)}
 
@@ -116,13 +113,14 @@ class Proxy:
     def batches(self, batch_size: int, epochs: int) -> Iterator[Any]:
         """Yield the batches of all epochs."""
         data, epochs = self._make_loader(batch_size, epochs)
-        return (batch for epoch in range(epochs) for _, batch in data.epoch(epoch))
+        steps = (indices for epoch in range(epochs) for indices in data.steps(epoch))
+        return (load_divisible(self.context, self.split, indices) for indices in steps)
 
     def iter_stratified_batches(self, batch_size: int, count: int) -> Iterator[Any]:
         """Yield batches that each span the samples evenly. They hold all samples once, if those fit and weigh alike."""
         size = min(max(batch_size, 2), len(self.drawn.indices))
         for number in range(count):
-            yield self.context.batch(self.split, self.drawn.resample(size, (0.5 + number * GOLDEN_RATIO) % 1))
+            yield load_divisible(self.context, self.split, self.drawn.resample(size, (0.5 + number * GOLDEN_RATIO) % 1))
 
     def estimate_statistics(self, weights: Tensors, batch_size: int) -> Tensors:
         """Return the weights with the running statistics of these samples in each BatchNorm layer that trains."""
@@ -130,8 +128,9 @@ class Proxy:
         if not (layers := [layer for layer in find_batch_norms(model.module) if layer.training]):
             return weights
         batches = self.iter_stratified_batches(batch_size, ceil(len(self._mix(self.drawn)) / batch_size))
-        with self.context.randomness():
-            update_batch_norm(model.module, self.context.task, batches, layers)
+        passes = (part for batch in batches for part in iter_passes(self.context, batch))
+        with self.context.randomness(), self.context.division.guard_training(model.module):
+            update_batch_norm(model.module, self.context.task, passes, layers)
         statistics = {name: tensor for name, tensor in model.buffers() if name.endswith(RUNNING_STATISTICS)}
         return {**weights, **{name: tensor.to("cpu", copy=True) for name, tensor in statistics.items()}}
 
@@ -201,7 +200,8 @@ class Proxy:
 
     def _avoid_single_sample(self, indices: Tensor) -> Tensor:
         """Leave out the last sample if it would be alone in its batch, on which BatchNorm cannot train."""
-        return indices[:-1] if len(indices) > 1 and len(indices) % self.context.evaluation_batch == 1 else indices
+        size = self.context.division.get_evaluation_size(self.context.evaluation_batch)
+        return indices[:-1] if len(indices) > 1 and len(indices) % size == 1 else indices
 
     def _load_for_evaluation(self, weights: Tensors) -> FlatModel:
         model = self._load_model(weights)

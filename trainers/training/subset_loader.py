@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any
 
 from torch import Tensor
 
@@ -28,10 +27,6 @@ class SubsetLoader:
     def batches(self) -> int:
         """Number of batches per epoch."""
         return count_blocks(count_kept_samples(len(self.indices), self.batch_size, self.drop_last), self.batch_size)
-
-    def epoch(self, number: int) -> Iterator[tuple[int, Any]]:
-        """Yield (size, batch) for an epoch, counted from 0."""
-        return ((len(indices), self.context.batch(self.split, indices)) for indices in self.steps(number))
 
     def steps(self, number: int, micro_batch_size: int | None = None) -> Iterator[Tensor]:
         """Yield `parts` as training steps; see `Context.iter_steps`."""

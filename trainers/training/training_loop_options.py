@@ -91,7 +91,8 @@ class LoopOptions(StepOptions, frozen=True, kw_only=True):
                 ge=1,
                 le=1_000_000_000,
                 description="number of samples in each forward and backward pass. Set it below batch_size to "
-                "save memory by gradient accumulation. Default: the whole batch",
+                "save memory by gradient accumulation. A pass that does not fit is halved, unless this equals "
+                "batch_size. Default: the whole batch",
             ),
         ]
         | None

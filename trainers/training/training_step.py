@@ -139,6 +139,7 @@ class TrainingStep:
         self._loading_precision = "float32" if loads_without_autocast else options.precision
         self._forgets_scale = not behaviors.keeps_loss_scale(compute.behavior) and not given
         may_accumulate = bool(given) and not behaviors.takes_float64_batches_whole(compute.behavior)
+        self._is_fixed = (options.micro_batch_size or 0) >= options.batch_size
         self._always_accumulates = may_accumulate and self.parameters[0].dtype is torch.float64
 
     def run(self, batches: Iterable[Batch]) -> Iterator[BatchResult]:
@@ -210,7 +211,16 @@ class TrainingStep:
     def _accumulate(self, indices: Tensor) -> BatchResult:
         """Run the micro-batches. Their size affects only rounding, dropout and BatchNorm."""
         self.zero_grad()
-        parts = self.context.split_step(indices, self.options.micro_batch_size)
+        division, ranks = self.context.division, self.context.ranks
+        samples = ranks.count_largest_share(len(indices)) if ranks else len(indices)
+        size = division.plan_training(samples, self.options.micro_batch_size, is_fixed=self._is_fixed)
+        try:
+            return self._run_passes(indices, self.context.split_step(indices, size))
+        except Exception as error:
+            division.shrink_training(error, self.model.module, is_fixed=self._is_fixed)
+            raise
+
+    def _run_passes(self, indices: Tensor, parts: Sequence[Tensor]) -> BatchResult:
         shares = self._make_shares(indices, len(parts))
         for number, part in enumerate(parts):
             if self.interruptible and self.is_interrupted():

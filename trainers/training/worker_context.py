@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.utils.data import Dataset, default_collate
 
 from ripieno._shared import behaviors
+from ripieno._shared.pass_sizes import TRAINING
 from ripieno.trainers.data.batch_collation import CPU, Collate, count_elements, load_batch, move_batch
 from ripieno.trainers.data.batch_loader import BatchLoader
 from ripieno.trainers.data.class_agreement import require_same_classes
@@ -45,6 +46,7 @@ from ripieno.trainers.tasks.sample_order import compute_custom_order, has_custom
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.batch_cutting import BatchCutter, split_plainly
+from ripieno.trainers.training.batch_division import BatchDivision
 from ripieno.trainers.training.epoch_batches import (
     MAX_STORED_ORDER,
     KeyedPermutation,
@@ -129,6 +131,7 @@ class Context:
         share_order: Returns rank 0's secret order of samples in all processes of a site.
         unmasked_update: A site's update and metrics in the present round of secure aggregation.
         loaded: The totals of all calls of `batch`.
+        division: Divides the batches that do not fit in memory.
     """
 
     task: Task
@@ -146,6 +149,7 @@ class Context:
     unmasked_update: SingleItemCache[tuple[Tensor, Mapping[str, float]]] = field(default_factory=SingleItemCache)
     site_states: dict[int, Tensors] = field(default_factory=dict)  # a site's client state after its latest rounds
     loaded: LoadedBatches = field(default_factory=LoadedBatches)
+    division: BatchDivision = field(default_factory=BatchDivision)
     _run_seed: int | None = None  # set if `seed` differs from the run's seed
     _models: SingleItemCache[FlatModel] = field(default_factory=SingleItemCache)
     _discarded: DiscardedModels = field(default_factory=DiscardedModels)
@@ -176,7 +180,8 @@ class Context:
         """Return a context for this device. It shares the datasets, but not the models."""
         if device == self.device:
             return self
-        return replace(self, device=device, _models=SingleItemCache(), _steppers=SingleItemCache())
+        caches: dict[str, Any] = {"_models": SingleItemCache(), "_steppers": SingleItemCache()}
+        return replace(self, device=device, division=self.division.copy_settings(), **caches)
 
     def with_seed(self, seed: int) -> Context:
         """Return a context with another seed. Datasets and frozen parameters still use the run's seed."""
@@ -382,7 +387,7 @@ class Context:
             steps: Pairs of an epoch and sample indices. The epoch and the samples seed a batch's random transforms.
             micro_batch_size: The size of the parts in which each step will be loaded.
         """
-        options = self.task._compute
+        options, micro_batch_size = self.task._compute, self.division.sizes.get(TRAINING, micro_batch_size)
         seeded = ((indices, _derive_cached(self.seed, "transforms", epoch)) for epoch, indices in steps)
         for indices, seed in self._read_ahead(split, seeded, lambda step: self.split_step(step, micro_batch_size)):
             self._steps.seed = seed if options.seed_batches else None
@@ -427,8 +432,9 @@ class Context:
         return default_collate if self.collate is default_collate else self.task._bind_split(split).collate
 
     def batches(self, split: Split, indices: Tensor) -> Iterator[tuple[int, Any]]:
-        """Yield (size, batch) for these samples in batches of `evaluation_batch`."""
-        parts = ((part, self.run_seed) for part in torch.split(indices, self.evaluation_batch))
+        """Yield (size, batch) for these samples in batches of `evaluation_batch`, or in smaller ones that fit."""
+        size = self.division.plan_evaluation(len(indices), self.evaluation_batch)
+        parts = ((part, self.run_seed) for part in torch.split(indices, size))
         for part, seed in self._read_ahead(split, parts, lambda samples: [samples]):
             yield len(part), self._load_batch(split, part, seed if self.task._compute.seed_batches else None)
 
@@ -440,7 +446,12 @@ class Context:
     def evaluation_mode(self) -> Iterator[None]:
         """Enter evaluation: seeded RNGs, no gradients, and the evaluation precision."""
         self._steps.profiler.finish()  # the run may have no further step
-        with self.randomness(), torch.no_grad(), autocast(self.evaluation_precision, self.device):
+        with (
+            self.randomness(),
+            torch.no_grad(),
+            autocast(self.evaluation_precision, self.device),
+            self.division.guard_evaluation(),
+        ):
             yield
 
     def dataset(self, split: Split) -> Dataset[Any]:

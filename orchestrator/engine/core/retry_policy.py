@@ -34,7 +34,7 @@ RETRY_RULES: Mapping[Cause, RetryRule] = {
     Cause.PREEMPTED: RetryRule(inf, other_worker=True),
     Cause.TIMEOUT: RetryRule(2, other_worker=False),
     Cause.USER_ERROR: RetryRule(2, True, "every connected worker raised {}"),
-    Cause.OUT_OF_MEMORY: RetryRule(1, True, "every connected worker ran out of memory ({}): reduce the batch size"),
+    Cause.OUT_OF_MEMORY: RetryRule(1, True, "every connected worker ran out of memory: {}"),
     Cause.NON_FINITE: RetryRule(1, True, "every connected worker returned NaN or Inf: {}"),
     Cause.BAD_REPLY: RetryRule(2, other_worker=True),
     Cause.UNFIT: RetryRule(1, other_worker=False),

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Mapping
 from math import inf
 
+from ripieno._shared.pass_sizes import PASS_SIZES, read_pass_sizes, strip_pass_sizes
 from ripieno.orchestrator.engine.core.messages import (
     CONTROL,
     GRADIENTS_DONE,
@@ -122,6 +123,9 @@ def handle_result(state: State, result: Result) -> None:
         return
     if work.counts is not Counts.TRANSFER and work.counts not in CONTROL:
         state.failure_tracker.succeeded(worker)
+    if sizes := read_pass_sizes(result.metrics):  # the strategy gets the work as it was done
+        work = work._replace(params={**work.params, PASS_SIZES: sizes})
+        result = result._replace(metrics=strip_pass_sizes(result.metrics))
     completed = WorkResult(work, result, attempt.dispatched_s)
     if round_ is not None:
         round_.pending.discard(work.id)

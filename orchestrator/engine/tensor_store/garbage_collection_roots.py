@@ -6,6 +6,7 @@ from base64 import b64encode
 from collections.abc import Iterator
 from itertools import chain
 
+from ripieno._shared.pass_sizes import PASS_SIZES, read_pass_sizes
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
 from ripieno.orchestrator.engine.core.messages import (
@@ -46,12 +47,14 @@ def iter_unfinished_work(core: Core) -> Iterator[Work]:
 def make_reproducible(work: Work, result: Result) -> Work:
     """Return the work item that reproduces this result bit for bit.
 
-    It has the number of steps and ranks that were actually used, and omits inputs that the worker lacked.
+    It has the steps, ranks and pass sizes that were actually used, and omits inputs that the worker lacked.
     """
     if result.report and work.kind == LEASE:
         return work._replace(params={"model": work.params["model"], REPORT: b64encode(result.report).decode()})
     if work.kind == FLOWER_SERVER and CHECKPOINT in result.outputs:  # timing decides which work item has which message
         return work._replace(kind=FLOWER_ROUND, inputs={}, place=Place(), timeout_s=NO_TIMEOUT_S)
+    if sizes := read_pass_sizes(result.metrics):
+        work = work._replace(params={**work.params, PASS_SIZES: sizes})
     text = {STOP_AFTER: STEPS} if STOP_AFTER in work.params else {}
     text |= {RANKS: RANKS} if TRAINER in work.params else {}
     found = {param: int(result.metrics[metric]) for param, metric in text.items() if metric in result.metrics}

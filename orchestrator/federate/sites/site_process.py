@@ -157,7 +157,9 @@ def _describe_settings(training: TaskSettings) -> str:
 
 def _make_runner(site: SiteConfig, training: TaskSettings, session: WorkerSession) -> RunOperation:
     if site.processes == 1:
-        return run_kind
+        return lambda kind, inputs, params, context: context.division.run(
+            params, lambda own: run_kind(kind, inputs, own, context)
+        )
     training = replace(
         training,
         device=site.device,
@@ -165,6 +167,7 @@ def _make_runner(site: SiteConfig, training: TaskSettings, session: WorkerSessio
         folder=str(Path.cwd()),
         ranks=site.processes,
         is_site=True,
+        pass_sizes={},
         data=str(site.data.resolve()),
     )
     return make_sharded_runner(training, session.interrupted)

@@ -10,6 +10,7 @@ from functools import cached_property
 
 import structlog
 
+from ripieno._shared.pass_sizes import PASS_SIZES
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
 from ripieno.orchestrator.engine.core.messages import AGGREGATOR, CONTROL, RESIDENT, Cause, Failure, Place, Ref, Work
 from ripieno.orchestrator.engine.worker_pools.executor_interface import ONLY_OUTPUTS, Execute, WorkFailed
@@ -42,6 +43,8 @@ class DirectExecutor:
             WorkFailed: A work item failed, after retries if its worker was lost, or it has no worker.
         """
         results = {}
+        if self.spec.task:  # work that was not divided must not get the sizes that a worker has found since
+            items = [work._replace(params={PASS_SIZES: {}, **work.params}) for work in items]
         if self.pool is not None:
             remote = [self._prepare(work, refs) for work in items if _can_run_remotely(work)]
             results = self.pool.execute(remote, self.patience_s)

@@ -109,6 +109,7 @@ from ripieno.orchestrator.runtime.workers.worker_scaling import follows_demand
 from ripieno.orchestrator.search.strategy.advised_search import keep_missed_calls
 from ripieno.orchestrator.search.task_trial_runs import record_validations
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.memory_overrides import MemoryOverrides, with_memory_overrides
 from ripieno.orchestrator.spec.shared_sections import Resources
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.tracking import Tracker
@@ -192,6 +193,7 @@ def resume(
     folder: Path,
     resources: Resources | None = None,
     *,
+    memory: MemoryOverrides | None = None,
     open_pool: OpenPool,
     observers: Sequence[Observer] = (),
     stop: Stop | None = None,
@@ -205,6 +207,7 @@ def resume(
 
     Args:
         resources: New resources; None keeps the original ones.
+        memory: New settings that only affect memory.
 
     Raises:
         JournalHeld: Another engine is running it.
@@ -225,6 +228,7 @@ def resume(
         with use_original_directory(started), use_code(files, started):
             spec = parse_stored(started.spec)
             spec = spec.resume_with(resources or spec.resources).model_copy(update={"state": str(files.state)})
+            spec = with_memory_overrides(spec, memory or MemoryOverrides())
             _configure_torch(spec)
             with (
                 back_up_run(spec, files, journal, is_stage=bool(started.parent), stopped=stop or bool) as backup,

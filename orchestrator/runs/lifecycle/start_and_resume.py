@@ -32,6 +32,7 @@ from ripieno.orchestrator.runtime.workers.python_hash_seed import ensure_hash_se
 from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
 from ripieno.orchestrator.runtime.workers.worker_launch import make_ray_pool_opener
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.memory_overrides import get_memory_overrides, with_memory_overrides
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
 from ripieno.orchestrator.tracking.mlflow_destination import export_on
 from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking
@@ -139,7 +140,9 @@ class _Launcher:
     def run_stage(self, chain: Spec, spec: Spec, run: str, parent: str) -> Outcome:
         """Start or resume one stage of a chain; given `chain`, it is a `StageRunner`."""
         files = RunFolder(Path(spec.state).resolve() / run)
-        stage = replace(self, has_next_stage=run != list_stage_names(chain, parent)[-1])
+        names = list_stage_names(chain, parent)
+        stage = replace(self, has_next_stage=run != names[-1])
+        spec = with_memory_overrides(spec, get_memory_overrides(chain, names.index(run)))
         return stage.resume(spec, files.path) if has_started(files) else stage.start(spec, run, parent)
 
     def start(self, spec: Spec, name: str | None, parent: str = "") -> Outcome:
@@ -148,7 +151,9 @@ class _Launcher:
         )
 
     def resume(self, spec: Spec, folder: Path) -> Outcome:
-        return self._run_observed(spec, partial(run_lifecycle.resume, folder, spec.resources))
+        return self._run_observed(
+            spec, partial(run_lifecycle.resume, folder, spec.resources, memory=get_memory_overrides(spec))
+        )
 
     def _run_observed(self, spec: Spec, execute: Callable[..., Outcome]) -> Outcome:
         def run_engine(observers: Sequence[Observer], stop: Stop) -> Outcome:

@@ -19,7 +19,9 @@ from ripieno.orchestrator.runtime.workers.work_item_execution import make_execut
 from ripieno.orchestrator.runtime.workers.worker_process_setup import TaskSettings, resolve_device
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
+from ripieno.orchestrator.spec.memory_overrides import get_memory_overrides
 from ripieno.trainers import Context, Split, Tensors, load_task, make_deterministic
+from ripieno.trainers.training.batch_division import BatchDivision
 from ripieno.trainers.training.task_interface import describe_task
 from ripieno.trainers.weights.model_description import ModelDescription
 
@@ -37,9 +39,13 @@ class LocalTask:
         make_deterministic(spec.threads, spec.deterministic)
         self._spec, self._paths, self._device = spec, tuple(paths), device
         add_import_paths(*paths)
-        task = load_task(spec.worker_task, compute=spec.compute)
+        overrides = get_memory_overrides(spec)
+        task = load_task(spec.worker_task, compute=overrides.apply(spec.compute))
         batch, precision = spec.evaluation_batch_size, spec.evaluation_precision
-        self._context = Context(task, spec.seed, evaluation_batch=batch, evaluation_precision=precision)
+        division = BatchDivision(overrides.pass_sizes)
+        self._context = Context(
+            task, spec.seed, evaluation_batch=batch, evaluation_precision=precision, division=division
+        )
 
     def set_previous(self, files: Mapping[str, Tensors]) -> None:
         """Provide `Task.previous` for the methods other than `execute`, whose work items bring it along."""
@@ -68,7 +74,8 @@ class LocalTask:
             count_ranks(spec.resources.per_worker),
             spec.deterministic,
             spec.evaluation_precision,
-            compute=spec.compute,
+            compute=get_memory_overrides(spec).apply(spec.compute),
+            pass_sizes=dict(get_memory_overrides(spec).pass_sizes),
         )
         return isolate_user_code()(
             with_resident_outputs(route_to_gang(execute_by_role, make_gang_executor(training, values)), values)

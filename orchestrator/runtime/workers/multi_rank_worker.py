@@ -12,10 +12,11 @@ from weakref import finalize
 
 import msgspec
 
+from ripieno._shared.pass_sizes import PASS_SIZES
 from ripieno.cluster.peer_host_connections import connect_to_peer, get_local_address, get_peer_hosts
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
-from ripieno.orchestrator.engine.core.messages import Cause, Ref, Work
+from ripieno.orchestrator.engine.core.messages import Cause, Failure, Json, Ref, Work
 from ripieno.orchestrator.engine.storage.run_folder import get_shared_memory_path
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute, WorkFailed
@@ -29,6 +30,8 @@ from ripieno.orchestrator.runtime.workers.rank_messages import (
 )
 from ripieno.orchestrator.runtime.workers.worker_process_setup import TaskSettings
 from ripieno.trainers.distributed import RANKS, SHARDED, TRAINER
+from ripieno.trainers.errors import BatchDivided
+from ripieno.trainers.training.batch_division import BatchDivision
 
 
 class Gang:
@@ -53,10 +56,25 @@ class Gang:
         self._peer_hosts, self._secret = get_peer_hosts(), secret
         self.interrupted, self._min_timeout_s = interrupted, min_timeout_s
         self._local_ranks = LocalRanks(training, values, slow_factor, lambda: self.interrupted(), min_timeout_s)
+        self._division = BatchDivision(training.pass_sizes)
         self.ranks = 0  # currently running
 
     def execute(self, work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
-        """Execute a work item, as an `Execute`. Also raises GangEnded."""
+        """Execute a work item, as an `Execute`. Also raises GangEnded.
+
+        If a rank runs out of memory, all ranks start again with smaller passes. A replica's shards are then lost, so
+        its work fails instead, and the engine loads them again.
+        """
+
+        def attempt(params: Mapping[str, Json]) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
+            return self._execute_once(work._replace(params={**params, PASS_SIZES: dict(self._division.sizes)}))
+
+        try:
+            return self._division.run(work.params, attempt, may_repeat=lambda: SHARDED not in work.params)
+        except BatchDivided as divided:
+            raise WorkFailed(Failure(Cause.BAD_REPLY, str(divided))) from divided
+
+    def _execute_once(self, work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         ranks = msgspec.convert(work.params.get(RANKS, self._training.ranks), int)
         request = msgspec.msgpack.encode(RankRequest(work.id, work.kind, dict(work.inputs), dict(work.params)))
         try:
@@ -67,7 +85,12 @@ class Gang:
         except GangEnded:
             self.close()
             raise
-        if failure := select_reply(answers).failure:
+        reply = select_reply(answers)
+        if failure := reply.failure:
+            if reply.pass_sizes:
+                self._division.adopt(BatchDivided(failure.message, reply.pass_sizes))
+            elif failure.cause is Cause.OUT_OF_MEMORY:
+                self._division.abandon()
             in_step = all(
                 answer.failure and answer.failure.cause in (Cause.CANCELLED, Cause.NETWORK) for answer in answers
             )

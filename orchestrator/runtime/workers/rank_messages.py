@@ -79,14 +79,25 @@ class RankRequest(msgspec.Struct, frozen=True):
 
 
 class RankReply(msgspec.Struct, frozen=True):
-    """The reply of a rank or remote host. Only rank 0 has `outputs`. `ended` says why a host's ranks were lost."""
+    """The reply of a rank or remote host. Only rank 0 has `outputs`.
+
+    Attributes:
+        ended: Why a host's ranks were lost.
+        pass_sizes: The smaller sizes with which all ranks should repeat the failed work item.
+    """
 
     outputs: dict[str, Ref] = {}
     metrics: dict[str, float] = {}
     failure: Failure | None = None
     ended: str = ""
+    pass_sizes: dict[str, int] = {}
 
 
 def select_reply(replies: Sequence[RankReply]) -> RankReply:
-    """Return the reply that stands for all: the first device error, else the first failure, else the first."""
-    return min(replies, key=lambda reply: 2 if reply.failure is None else reply.failure.cause is not Cause.DEVICE_ERROR)
+    """Return the reply that stands for all: the first device error, division or other failure, else the first."""
+
+    def rank(reply: RankReply) -> tuple[bool, bool, bool]:
+        is_device_error = reply.failure is not None and reply.failure.cause is Cause.DEVICE_ERROR
+        return not is_device_error, not reply.pass_sizes, reply.failure is None
+
+    return min(replies, key=rank)

@@ -32,6 +32,7 @@ from ripieno.trainers.distributed.distributed_model import Gang
 from ripieno.trainers.distributed.multi_rank_operations import GANG_OPERATIONS
 from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.sharded_model_all_reduce import ShardedReplica
+from ripieno.trainers.errors import BatchDivided
 from ripieno.trainers.gradient_exchange import nccl_backend
 from ripieno.trainers.operations.operation_interface import Outputs
 from ripieno.trainers.tensors.safetensors_encoding import make_safetensors_header
@@ -63,11 +64,15 @@ def serve(argument: str) -> None:
             outputs, metrics = GANG_OPERATIONS[kind](inputs, params, context, gang)
         return (outputs if ranks.rank == 0 else {}), metrics
 
+    def run_once(kind: str, inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+        """Leave a repetition with smaller passes to the worker, since the other ranks wait in a collective."""
+        return context.division.run(params, lambda own: run(kind, inputs, own, context), may_repeat=lambda: False)
+
     stop = WorkerChannel(connection)
     # Slowing rank 0 slows all ranks.
     slowdown = Slowdown(1.0 if ranks.rank else settings.slow_factor, stop.is_stop_requested)
     execute = slowdown.wrap_executor(
-        make_executor(values, replace(context, interrupted=slowdown.poll), measure_batches(run))
+        make_executor(values, replace(context, interrupted=slowdown.poll), measure_batches(run_once))
     )
     with suppress(EOFError):
         while True:
@@ -76,7 +81,8 @@ def serve(argument: str) -> None:
                 outputs, metrics = execute(Work(request.id, 0, request.kind, request.inputs, request.params))
                 answered = RankReply(dict(outputs), dict(metrics))
             except WorkFailed as failed:
-                answered = RankReply(failure=failed.failure)
+                sizes = failed.__cause__.sizes if isinstance(failed.__cause__, BatchDivided) else {}
+                answered = RankReply(failure=failed.failure, pass_sizes=sizes)
             connection.send_bytes(msgspec.msgpack.encode(answered))
 
 

@@ -15,6 +15,7 @@ from zlib import crc32
 
 import torch
 
+from ripieno._shared.pass_sizes import read_pass_sizes
 from ripieno._shared.run_logging import log_scope, mute_logging
 from ripieno.cluster.device_errors import find_device_error, is_out_of_memory
 from ripieno.cluster.shared_memory import SharedMemoryFull
@@ -44,6 +45,7 @@ from ripieno.trainers.determinism import explain_nondeterminism, get_determinism
 from ripieno.trainers.errors import (
     AggregationDiverged,
     BackwardTimeout,
+    BatchDivided,
     ClientCannotEvaluate,
     ClientResultInvalid,
     ClientTooSmall,
@@ -59,6 +61,7 @@ from ripieno.trainers.operations.operation_interface import Kind, Outputs
 from ripieno.trainers.rng_seeding import keep_draws_secret
 from ripieno.trainers.tasks.previous_stage_outputs import Previous
 from ripieno.trainers.tensors.safetensors_encoding import view_bytes
+from ripieno.trainers.training.batch_division import PassTooLarge
 from ripieno.trainers.training.worker_context import SingleItemCache
 from ripieno.trainers.user_code_exit_guard import intercept_exits, is_shutdown_request
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
@@ -69,14 +72,14 @@ RunOperation: TypeAlias = Callable[[str, Mapping[str, Tensors], Mapping[str, Jso
 
 
 def run_operation(kind: str, inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
-    """Run an operation of `trainers`, or one that needs its verb's code."""
+    """Run an operation of `trainers`, or one that needs its verb's code, with batches that fit in memory."""
     if kind == "trial" and "federate" in params:
         operation: Kind = resolve_name(RUN_FEDERATED_TRIAL)
     elif kind in (FLOWER_ROUND, FLOWER_SERVER, FLOWER_CLIENT) or _prepares_flower(kind, params, context):
         operation = partial(resolve_name(RUN_FLOWER_OPERATION), kind)
     else:
-        return run_kind(kind, inputs, params, context)
-    return operation(inputs, params, context)
+        operation = partial(run_kind, kind)
+    return context.division.run(params, lambda own: operation(inputs, own, context))
 
 
 def _prepares_flower(kind: str, params: Mapping[str, Json], context: Context) -> bool:
@@ -133,8 +136,9 @@ def _scope_logging(work: Work) -> AbstractContextManager[None]:
 def _add_audit_metrics(
     metrics: Mapping[str, float], outputs: Mapping[str, Tensors], context: Context
 ) -> dict[str, float]:
-    """Add the machine's hash and the gradient's checksum. A sharded replica has no outputs, and adds the latter."""
-    added = {**metrics, AUDIT_MACHINE: float(crc32(repr(machine(context.device)).encode()))}
+    """Add a hash of the machine and the pass size, and the gradient's checksum, which a sharded replica adds itself."""
+    computed_by = repr(machine(context.device)) + "".join(f" {size}" for size in read_pass_sizes(metrics).values())
+    added = {**metrics, AUDIT_MACHINE: float(crc32(computed_by.encode()))}
     if "gradient" in outputs:
         added[AUDIT] = float(crc32(view_bytes(outputs["gradient"][PARAMETERS])))
     return added
@@ -160,6 +164,8 @@ def _match_error(error: BaseException) -> Failure:
     match error:
         case WorkFailed():
             return error.failure
+        case PassTooLarge():
+            return Failure(Cause.OUT_OF_MEMORY, str(error))
         case _ if device_error := find_device_error(error):
             if is_out_of_memory(device_error):
                 return Failure(Cause.OUT_OF_MEMORY, device_error)
@@ -170,7 +176,7 @@ def _match_error(error: BaseException) -> Failure:
             return Failure(Cause.NETWORK, str(error))
         case BackwardTimeout():
             return Failure(Cause.TIMEOUT, str(error))
-        case ClientTooSmall() | ClientCannotEvaluate() | OverlapUnsafe():
+        case ClientTooSmall() | ClientCannotEvaluate() | OverlapUnsafe() | BatchDivided():
             return Failure(Cause.UNFIT, str(error))
         case Interrupted():
             return Failure(Cause.CANCELLED, str(error))

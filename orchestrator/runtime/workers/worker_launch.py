@@ -52,6 +52,7 @@ from ripieno.orchestrator.runtime.workers.worker_process_setup import GPU, TaskS
 from ripieno.orchestrator.runtime.workers.worker_scaling import MemberSelection, Scaling, request_workers
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
+from ripieno.orchestrator.spec.memory_overrides import get_memory_overrides
 
 log = structlog.get_logger(__name__)
 
@@ -207,6 +208,7 @@ def list_workers(started: Started, spec: Spec, endpoint: SessionCredentials) -> 
 def _add_task(started: Started, spec: Spec, settings: WorkerSettings, member: Member) -> Member:
     needs = member.needs
     device = GPU if needs.gpu else "cpu"
+    overrides = get_memory_overrides(spec)
     training = TaskSettings(
         spec.worker_task,
         spec.seed,
@@ -218,7 +220,8 @@ def _add_task(started: Started, spec: Spec, settings: WorkerSettings, member: Me
         count_ranks(spec.resources.per_worker),
         spec.deterministic,
         spec.evaluation_precision,
-        compute=spec.compute,
+        compute=overrides.apply(spec.compute),
+        pass_sizes=dict(overrides.pass_sizes),
     )
     if 0 < needs.gpu < 1:
         training = replace(training, gpu_fraction=needs.gpu)

@@ -42,6 +42,7 @@ class TaskSettings:
         data: Overrides the task's `folder` attribute, unless empty.
         gpu_fraction: The share of the GPU's memory that the process may allocate.
         is_site: The gang is a real site's.
+        pass_sizes: See `BatchDivision`. An engine of an earlier release sends none.
     """
 
     task: str
@@ -58,6 +59,7 @@ class TaskSettings:
     gpu_fraction: float = 1.0
     compute: ComputeOptions = field(default_factory=ComputeOptions)
     is_site: bool = False
+    pass_sizes: dict[str, int] | None = None
 
     def encode_for_sites(self) -> bytes:
         """Serialize the settings that sites receive, as JSON."""
@@ -109,6 +111,7 @@ def init_worker_context(training: TaskSettings, role: str = WORKER) -> Context:
         make_deterministic,
     )
     from ripieno.trainers.devices import limit_memory
+    from ripieno.trainers.training.batch_division import BatchDivision
 
     attach_to_run()
     if Path(training.folder).is_dir():
@@ -126,4 +129,7 @@ def init_worker_context(training: TaskSettings, role: str = WORKER) -> Context:
     if training.data:
         task.folder = Path(training.data)
     batch, precision = training.evaluation_batch, training.evaluation_precision
-    return Context(task, training.seed, device, evaluation_batch=batch, evaluation_precision=precision)
+    division = BatchDivision(training.pass_sizes)
+    return Context(
+        task, training.seed, device, evaluation_batch=batch, evaluation_precision=precision, division=division
+    )

@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec import Struct, field
 
+from ripieno._shared.pass_sizes import PASS_SIZES
 from ripieno.orchestrator.engine.core.messages import LEASE, NONE, Ref, Result, make_resident_ref
 from ripieno.orchestrator.train.strategy.step_times import StepTimes
 
@@ -88,11 +89,13 @@ class LoggedStep(Struct):
     errors: int = 0  # attempts in which a hook or the optimizer raised an exception
     blocks: list[int] = []  # a leased step has these and `gradient` in place of contributions, until it is repeated
     gradient: dict[str, Any] = {}  # the parameters that its gradients share
+    pass_sizes: dict[int, dict[str, int]] = {}  # of the blocks that were divided for lack of memory
 
     def describe_gradients(self, per_epoch: int) -> list[dict[str, Any]]:
         """Return the parameters of a leased step's gradients."""
         return [
             {**self.gradient, "epoch": block // per_epoch, "block": block % per_epoch, "chance": block}
+            | ({PASS_SIZES: self.pass_sizes[block]} if block in self.pass_sizes else {})
             for block in self.blocks
         ]
 

@@ -180,6 +180,9 @@ class BlockDealer:
         failure = result.failure
         if failure is None or failure.cause in BLAMELESS_CAUSES:
             return
+        if failure.cause is Cause.UNFIT and behaviors.spares_blocks_of_adapted_workers(self._settings.behavior):
+            state.suspects[result.worker] = None
+            return
         if failure.cause in LOST:
             state.losses[block] = state.losses.get(block, 0) + 1
             description = f"crashed its worker {LOSSES} times" if state.losses[block] >= LOSSES else ""

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from ripieno._shared import behaviors
 from ripieno._shared.ballots import Ballot, Counted, Rule, Votes
+from ripieno._shared.pass_sizes import read_pass_sizes
 from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core.messages import (
     FASTEST,
@@ -271,7 +272,8 @@ class LeaseSteps:
         params = worker_requests.describe_replica_step(self.terms.settings, state, self._progress.is_lawa_due)
         params |= {"gradients": [], "mean_norm2": reduced.get("mean_norm2")}
         shared = {name: value for name, value in template.items() if name not in PER_GRADIENT}
-        self._committed = LoggedStep([], params, UNKNOWN_CHECKSUM, blocks=blocks, gradient=shared)
+        divided = {item.batch: sizes for _, item in counted if (sizes := read_pass_sizes(item.metrics))}
+        self._committed = LoggedStep([], params, UNKNOWN_CHECKSUM, blocks=blocks, gradient=shared, pass_sizes=divided)
         state.exchange.gradient_bytes = reduced["gradient_bytes"]
         for rank in sorted(votes.stalled):
             self._note_stall(members[rank])

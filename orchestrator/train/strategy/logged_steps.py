@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from ripieno._shared import behaviors
+from ripieno._shared.pass_sizes import PASS_SIZES
 from ripieno.orchestrator.engine.core.messages import (
     Cause,
     Counts,
@@ -95,8 +96,10 @@ class LoggedSteps:
             return None
         works: list[Work] = []
         by_owner = self._progress.settings.shared is None
+        is_pinned = step.params is not None and behaviors.pins_repeated_passes(self._progress.settings.behavior)
         for contribution, worker, inner in step_replay_log.assign(exchange, missing, by_owner=by_owner):
-            request = WorkRequest(contribution.kind, {}, contribution.params, Place(worker), Counts.ASIDE)
+            params = {PASS_SIZES: {}, **contribution.params} if is_pinned else contribution.params
+            request = WorkRequest(contribution.kind, {}, params, Place(worker), Counts.ASIDE)
             works.append(control.bind_to_replica(request, inner))
             contribution.work_id = works[-1].id
         return control.open("recompute", works)

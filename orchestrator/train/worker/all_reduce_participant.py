@@ -49,7 +49,7 @@ from ripieno.orchestrator.engine.worker_pools.protobuf_conversion import assignm
 from ripieno.orchestrator.engine.worker_pools.worker_health_checks import HEARTBEATS_PER_LIMIT, get_silence_limit_s
 from ripieno.orchestrator.runtime.workers import injected_slowdown
 from ripieno.orchestrator.runtime.workers.batch_measurement import BatchMeter, measure_batches
-from ripieno.orchestrator.runtime.workers.work_item_execution import classify_error
+from ripieno.orchestrator.runtime.workers.work_item_execution import classify_error, run_operation
 from ripieno.orchestrator.train.strategy.balanced_dealing import Costs
 from ripieno.orchestrator.train.strategy.lease_messages import CONNECTED
 from ripieno.orchestrator.train.worker.lease_execution import LeaseLoop, Operations
@@ -234,10 +234,11 @@ class Member:
     ) -> Metrics:
         leased, started_s = self._pass, perf_counter()
         slowdown = injected_slowdown.Slowdown(self._slow_factor, lambda: gradient.dropped)
-        meter = BatchMeter(self._context)
+        meter, division, is_announced = BatchMeter(self._context), self._context.division, False
 
         def announce(metrics: Metrics) -> None:
-            metrics = meter.add_to(metrics)
+            nonlocal is_announced
+            metrics, is_announced = meter.add_to(metrics) | division.metrics, True
             delay_s = self._extra_s(work, forward_s := perf_counter() - started_s)
             if not injected_slowdown.sleep(delay_s, partial(self._delays_step, gradient)):
                 raise Interrupted(0, 1)
@@ -252,9 +253,17 @@ class Member:
         context = replace(self._context, work_id=work.id, interrupted=partial(self._is_interrupted, gradient))
         request = msgspec.convert(work.params, GradientParams)
         self._sharing = context.model(request.model)
-        metrics = stream_gradient(
-            request, weights, context, gradient, announce if overlap else None, slowdown.poll, checksums
+        compute = partial(
+            stream_gradient,
+            request,
+            weights,
+            context,
+            gradient,
+            announce if overlap else None,
+            slowdown.poll,
+            checksums,
         )
+        _, metrics = division.run(work.params, lambda _: (None, compute()), lambda: not is_announced)
         return meter.add_to(metrics)
 
     def _take_local_steps(self, work: Work, weights: Tensors, gradient: LocalGradient, inner: str | None) -> Metrics:
@@ -265,7 +274,7 @@ class Member:
         slowdown = injected_slowdown.Slowdown(self._slow_factor, partial(self._is_interrupted, gradient))
         slowdown.start()
         context = replace(self._context, interrupted=slowdown.poll).for_work(work.id)
-        outputs, metrics = measure_batches(run_kind)(work.kind, inputs, work.params, context)
+        outputs, metrics = measure_batches(run_operation)(work.kind, inputs, work.params, context)
         slowdown.poll()
         if self._delays_step(gradient):  # the engine has not asked for a partial result
             raise Interrupted(0, 1)

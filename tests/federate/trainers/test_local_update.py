@@ -26,6 +26,10 @@ from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 FEDAVG = {"name": "fedavg"}
 
 
+def load_epoch(data: SubsetLoader, epoch: int):
+    return ((len(indices), data.context.batch(data.split, indices)) for indices in data.steps(epoch))
+
+
 def own_samples(federation: Federation, client: int) -> torch.Tensor:
     """The indices that a client trained on in the work before."""
     return federation.context.clients(Dirichlet(federation.clients, 1, federation.alpha, 5))[client]
@@ -44,7 +48,7 @@ def test_a_local_update_equals_the_plain_loop_bit_for_bit(architecture: str, opt
     data = SubsetLoader(context, Split.TRAIN, own_samples(federation, 2), 64)
     steps, last = 0, []
     for epoch in range(3):
-        for size, batch in data.epoch(epoch):
+        for size, batch in load_epoch(data, epoch):
             live.zero_grad()
             loss = Digits().loss(model, batch)
             torch.autograd.backward(loss)
@@ -130,7 +134,7 @@ def test_an_epoch_has_each_sample_once_and_no_single_sample_batch(samples: int, 
     indices = torch.arange(100, 100 + samples)
     context = Context(Digits(), seed=5)
     data = SubsetLoader(context, Split.TRAIN, indices, batch_size)
-    sizes = [size for size, _ in data.epoch(epoch)]
+    sizes = [size for size, _ in load_epoch(data, epoch)]
     assert sum(sizes) == samples
     assert all(size == batch_size for size in sizes[:-1]) or sizes[-1] > batch_size
     assert batch_size == 1 or min(sizes) > 1
@@ -140,7 +144,7 @@ def test_an_epoch_has_each_sample_once_and_no_single_sample_batch(samples: int, 
 def test_the_sample_order_differs_by_epoch_and_work_item() -> None:
     context = Context(Digits(), seed=5)
     orders = [
-        SubsetLoader(context.for_work(work), Split.TRAIN, torch.arange(50), 50).epoch(epoch)
+        load_epoch(SubsetLoader(context.for_work(work), Split.TRAIN, torch.arange(50), 50), epoch)
         for work, epoch in ((1, 0), (1, 1), (2, 0))
     ]
     labels = [next(order)[1][1].tolist() for order in orders]

@@ -11,6 +11,7 @@ import msgspec
 import torch
 from torch import Tensor, nn
 
+from ripieno._shared.pass_sizes import TRAINING
 from ripieno.trainers.data.client_partition import Partition
 from ripieno.trainers.errors import ClientDiverged, ClientTooSmall, WeightsMismatch
 from ripieno.trainers.hooks.step_hooks import LoopHooks, has_step_hooks
@@ -26,6 +27,7 @@ from ripieno.trainers.operations.federate.local_client_training import (
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tensors.deterministic_sums import add_to, squared_distance
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.batch_division import is_out_of_memory
 from ripieno.trainers.training.local_training_results import TrainingPlan, TrainingResult
 from ripieno.trainers.training.subset_loader import SubsetLoader
 from ripieno.trainers.training.training_step import TrainingStep
@@ -132,7 +134,8 @@ def _allocate_answer(changing: Tensors, request: LocalUpdatesParams, context: Co
 
 def _is_plain(request: LocalTraining, context: Context) -> bool:
     """Return whether the step has none of the options that the vectorized pass lacks."""
-    return not (request.changes_gradient or request.micro_batch_size or has_step_hooks(context.task))
+    is_divided = request.micro_batch_size or TRAINING in context.division.sizes
+    return not (request.changes_gradient or is_divided or has_step_hooks(context.task))
 
 
 def _is_too_small(
@@ -164,6 +167,9 @@ def _train_vectorized(
             )
     except ClientNeeded:
         return _train_sequentially(model, weights, clients, request, context)
+    except Exception as error:
+        context.division.forbid_stacking(error, request.batch_size)
+        raise
     stacked = {PARAMETERS: rows, **statistics}
     return ((result, {name: stacked[name][row] for name in stacked}) for row, result in enumerate(trained))
 
@@ -194,8 +200,8 @@ def _train_sequentially(
     for number, client in clients:
         try:
             result = train(number, client, channels_last=channels_last)
-        except RuntimeError:
-            if not channels_last:
+        except RuntimeError as error:
+            if not channels_last or is_out_of_memory(error):
                 raise
             channels_last = False
             result = train(number, client, channels_last=False)

@@ -16,6 +16,7 @@ from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.rng_seeding import derive_seed
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.divisible_batches import iter_passes, load_divisible
 from ripieno.trainers.training.epoch_batches import get_block
 from ripieno.trainers.training.worker_context import Context
 
@@ -57,6 +58,7 @@ def finalize_merge(
     full_batches = max(1, context.samples(Split.TRAIN) // BATCH_SIZE)
     blocks = range(min(BATCHES, full_batches))
     indices = (get_block(context.order(0), block, BATCH_SIZE) for block in blocks)
-    with context.randomness():
-        update_batch_norm(model.module, context.task, (context.batch(Split.TRAIN, block) for block in indices))
+    passes = (part for block in indices for part in iter_passes(context, load_divisible(context, Split.TRAIN, block)))
+    with context.randomness(), context.division.guard_training(model.module):
+        update_batch_norm(model.module, context.task, passes)
     return {**weights, **{name: buffer.clone() for name, buffer in model.buffers()}}

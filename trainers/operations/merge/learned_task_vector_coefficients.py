@@ -15,8 +15,9 @@ from ripieno.trainers.merging.method_registry import ATLAS, atlas_options
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.optimizing.merge_coefficient_learning import CoefficientSettings, Keep, learn_coefficients
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.losses import compute_mean_loss, run_batch_backward
+from ripieno.trainers.tasks.losses import compute_mean_loss
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.divisible_batches import load_divisible, run_divisible_backward
 from ripieno.trainers.training.epoch_batches import count_blocks, get_block
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import BUFFER, PARAMETERS, Layout
@@ -85,8 +86,8 @@ class TrainingObjective:
         model.load({**self.base, PARAMETERS: weights})
         model.module.eval()
         with self.context.randomness():
-            loss, _ = run_batch_backward(self.context.task, model.module, batch)
-        return loss.item(), model.take_gradient()[PARAMETERS]
+            loss = run_divisible_backward(self.context, model.module, batch)
+        return loss, model.take_gradient()[PARAMETERS]
 
     def score(self, weights: Tensor) -> float:
         """Return the mean loss over the last samples of the first epoch."""
@@ -104,7 +105,7 @@ class TrainingObjective:
         kept = self.context.order(0)[:training_samples]
         per_epoch = count_blocks(training_samples, batch_size)
         for step in range(steps):
-            yield self.context.batch(Split.TRAIN, get_block(kept, step % per_epoch, batch_size))
+            yield load_divisible(self.context, Split.TRAIN, get_block(kept, step % per_epoch, batch_size))
 
 
 class Atlas:

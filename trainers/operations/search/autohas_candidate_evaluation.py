@@ -28,6 +28,7 @@ from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.deterministic_sums import squared_norm
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.batch_sequence import BatchSequence
+from ripieno.trainers.training.divisible_batches import iter_passes, load_divisible
 from ripieno.trainers.training.flops_and_latency import measure_costs
 from ripieno.trainers.training.training_loop_options import TrainOptions
 from ripieno.trainers.training.training_step import TrainingStep
@@ -96,8 +97,11 @@ def train_candidate(
     with seed_rngs(seed, context.device):
         hooks = LoopHooks(model, context, {}, local=False)
         losses = sequence.train(TrainingStep(model, request, context, model.optimizer(request.optimizer), hooks))
-        batches = (context.batch(Split.TRAIN, indices) for indices in sequence.indices(context))
-        recompute_batch_norm(model.module, context.task, islice(batches, BATCH_NORM_BATCHES))
+        blocks = islice(sequence.indices(context), BATCH_NORM_BATCHES)
+        batches = (load_divisible(context, Split.TRAIN, indices) for indices in blocks)
+        recompute_batch_norm(
+            model.module, context.task, (part for one in batches for part in iter_passes(context, one))
+        )
     return model, losses
 
 
