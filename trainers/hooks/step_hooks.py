@@ -62,7 +62,8 @@ def strip_memory(state: Tensors) -> Tensors:
 def initialize_weights(arguments: Mapping[str, Any], weights: Tensors, split: Split, context: Context) -> Tensors:
     """Apply `Task.initialise` with batches of `split`, and the first masks, to a run's initial weights."""
     if has_hook(context.task, "initialise"):
-        weights = call_initialise(context.new_model(arguments), weights, iter_first_epoch(context, split), context)
+        model = context.find_model_with_base(arguments) or context.new_model(arguments)
+        weights = call_initialise(model, weights, iter_first_epoch(context, split), context)
     if (sparse := context.task._compute.hooks.sparse) is not None:
         layout = context.model(arguments).layout
         DynamicSparsity(sparse, layout, context.seed, {}).ensure_masks(list(layout.views(weights[PARAMETERS])))

@@ -7,7 +7,7 @@ factorized again.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
@@ -40,8 +40,10 @@ def find_lora_products(headers: Mapping[str, Header]) -> Mapping[str, LoraFactor
     return found
 
 
-def merge_by_products(plan: Plan) -> Mapping[str, Tensor]:
+def merge_by_products(plan: Plan, skipped: Collection[str] = ()) -> Mapping[str, Tensor]:
     """Merge in memory. Where both LoRA factors differ, merge BA and keep its best rank-r approximation.
+
+    The tensors in `skipped` are neither read nor returned.
 
     Cost: one SVD per product; 20 s for 4096 x 4096.
     Source: Eckart and Young 1936; equals combination_type "svd" of peft's `add_weighted_adapter`.
@@ -53,7 +55,8 @@ def merge_by_products(plan: Plan) -> Mapping[str, Tensor]:
     }
     sources = tuple(ProductSource(source, products) for source in plan.sources)
     base = None if plan.base is None else ProductSource(plan.base, products)
-    sink = FactorizingSink(products, {name: plan.result[product.a].shape[0] for name, product in products.items()})
+    ranks = {name: plan.result[product.a].shape[0] for name, product in products.items()}
+    sink = FactorizingSink(products, ranks, skipped)
     merge(replace(plan, sources=sources, base=base), sink)
     return sink.tensors
 
@@ -91,9 +94,12 @@ class ProductSource:
 class FactorizingSink(Kept):
     """An in-memory sink that factorizes each product at the given rank."""
 
-    def __init__(self, products: Mapping[str, LoraFactors], ranks: Mapping[str, int]) -> None:
+    def __init__(self, products: Mapping[str, LoraFactors], ranks: Mapping[str, int], skipped: Collection[str]) -> None:
         super().__init__()
-        self._products, self._ranks = products, ranks
+        self._products, self._ranks, self._skipped = products, ranks, skipped
+
+    def order(self, result: Mapping[str, Header]) -> list[str]:
+        return [name for name in result if name not in self._skipped]
 
     def put(self, made: MergedTensor) -> None:  # type: ignore[override]  # only `merge` calls it
         if made.name not in self._products:

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, Layout
+from ripieno.trainers.weights.lazy_tensors import get_forms
 
 
 class Header(NamedTuple):
@@ -85,7 +86,7 @@ class InMemory:
 
     @property
     def headers(self) -> Mapping[str, Header]:
-        return get_headers(self.tensors)
+        return get_headers(get_forms(self.tensors))
 
     @property
     def files(self) -> tuple[Path, ...]:
@@ -110,7 +111,7 @@ def wrap_weights(name: str, layout: Layout, value: Tensors) -> InMemory:
         WeightsMismatch: The weights do not match the layout.
     """
     flat = value if PARAMETERS in value else layout.flatten_state(value)
-    return InMemory(name, layout.to_untied_state(flat))
+    return InMemory(name, layout.view_untied_state(flat))
 
 
 of_model = wrap_weights  # the earlier name

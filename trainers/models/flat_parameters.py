@@ -6,14 +6,15 @@ are tracked. Parameters modified outside the optimizer are detected by `require_
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from dataclasses import replace
 from typing import Any
 
 import torch
 from torch import Tensor, nn, optim
 
 from ripieno.trainers.errors import ModelChanged, ModelUnsupported, WeightsMismatch
-from ripieno.trainers.models.frozen_parameters import FrozenParameters
+from ripieno.trainers.models.frozen_parameters import FrozenParameters, copy_value, list_uncopied
 from ripieno.trainers.models.trainable_parameters import TrainedParameters
 from ripieno.trainers.optimizing.optimizer_construction import make_optimizer, resolve_group_options
 from ripieno.trainers.tensors.device_transfer import Scalar, copy_to_device, copy_to_host, pin_for, read_scalars
@@ -26,8 +27,10 @@ from ripieno.trainers.weights.flat_parameter_layout import (
     Layout,
     select_frozen_overrides,
 )
+from ripieno.trainers.weights.lazy_tensors import LazyTensors
+from ripieno.trainers.weights.model_file import require_loadable
 from ripieno.trainers.weights.parameter_and_buffer_lookup import EXTRA, TensorSlot, get_tables, iter_slots
-from ripieno.trainers.weights.quantized_parameters import QuantizedParts
+from ripieno.trainers.weights.quantized_parameters import QuantizedParts, list_quantized_parts
 
 BUFFER_HINT = (
     "Only the optimizer and Task.after_step may modify parameters, because weights are reloaded between steps. Use "
@@ -42,21 +45,35 @@ UNTIE_HINT = "The two buffers were tied when the model was built: untie them, or
 class FlatModel:
     """A module on a device, with flat access to its weights.
 
+    Args:
+        rebuild: Returns the tensors of the same model, newly built. With it, a large frozen base is not copied.
+    Attributes:
+        has_base: The model holds the only instance of its frozen base; see `FrozenParameters`.
     Raises:
         ModelUnsupported: See `Layout.from_module`.
     """
 
-    def __init__(self, module: nn.Module, device: torch.device) -> None:
-        self.layout = Layout.from_module(module)
+    def __init__(self, module: nn.Module, device: torch.device, rebuild: Callable[[], Tensors] | None = None) -> None:
+        layout = Layout.from_module(module, copies=False)
+        parameters = {slot.name: _get_parameter(slot) for slot in iter_slots(module) if slot.is_parameter}
+        plain = {name: parameters[name] for name in layout.frozen if name in parameters}
+        uncopied = list_uncopied(module, plain) if rebuild else set()
+        copies = {name: copy_value(tensor) for name, tensor in layout.frozen.items() if name not in uncopied}
+        self.has_base = bool(uncopied)
+        self.layout = layout.drop_values() if uncopied else replace(layout, frozen=copies)
+        del layout, parameters, plain  # so that each tensor leaves the host as it moves
         self.module, self._device = module.to(device), device
         self._quantized = QuantizedParts(self.module, device)
         slots = {slot.name: slot for slot in iter_slots(self.module)}
         self._trained = [_get_parameter(slots[piece.name]) for piece in self.layout.pieces]
         self._storage = TrainedParameters(self._trained, device)
         self._flat_template = torch.empty(self.layout.size, dtype=self.layout.dtype, device="meta")
-        plain = [name for name in self.layout.frozen if name in slots]
-        frozen = {name: _get_parameter(slots[name]).requires_grad_(False) for name in plain}
-        self._frozen = FrozenParameters(frozen, self.layout.frozen, device)
+        frozen = {
+            name: _get_parameter(slots[name]).requires_grad_(False) for name in self.layout.frozen if name in slots
+        }
+        self._frozen = FrozenParameters(frozen, copies, device, rebuild or dict)
+        if self.has_base:
+            self.layout = replace(self.layout, frozen=LazyTensors(self.layout.frozen, self._frozen.read))
         self._others: Tensors = {}  # frozen parameters that the loaded weights override
         names = (piece.name for piece in self.layout.pieces)
         own = {**dict(zip(names, self._trained, strict=True)), **frozen}
@@ -113,7 +130,8 @@ class FlatModel:
         self._storage.load(weights[PARAMETERS], weights if share else None, sums)
         self._others = select_frozen_overrides(weights)
         if self._frozen.parameters:
-            self._frozen.load({name: self.layout.get_frozen(weights, name) for name in self._frozen.parameters})
+            overrides = ((key.removeprefix(f"{FROZEN}."), value) for key, value in self._others.items())
+            self._frozen.load({name: value for name, value in overrides if name in self._frozen.parameters})
         self._quantized.load(weights, self.layout.frozen)
         self.load_buffers(weights)
 
@@ -279,8 +297,17 @@ class FlatModel:
 
     def rebase_frozen(self, layout: Layout) -> None:
         """Encode frozen parameters relative to `layout`, the same model built with another seed."""
+        assert not self.has_base
         self._others = select_frozen_overrides(layout.encode_frozen(self.layout.frozen))
-        self.layout = layout
+        self.layout, self._frozen.copies = layout, dict(layout.frozen)
+
+    def require_reloadable(self, weights: Tensors) -> None:
+        """Do as `require_loadable` on this model instead of a new one. Its trainable parameters are erased first."""
+        self.load(weights)
+        for parameter in self._trained:
+            parameter.detach().fill_(torch.nan)
+        own = {**self._frozen.parameters, **list_quantized_parts(self.module)}
+        require_loadable(replace(self.layout, frozen={name: own[name].detach() for name in own}), weights, self.module)
 
     def _require_original_parameters(self) -> None:
         """Check that no parameter was replaced, reshaped or unfrozen."""

@@ -24,6 +24,7 @@ from ripieno.trainers.training.task_interface import describe_task
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.compressed_model_file import COMPRESSED, CompressedModel
 from ripieno.trainers.weights.flat_parameter_layout import BUFFER, FROZEN, PARAMETERS
+from ripieno.trainers.weights.lazy_tensors import select_lazily
 
 EXAMPLE_SAMPLES = 2  # samples in MLflow's input example; tracing with one would fix the batch dimension
 
@@ -70,11 +71,11 @@ def describe_model(inputs: Mapping[str, Tensors], params: Mapping[str, Json], co
     }
     if request.frozen_hash is not None:
         weights[FROZEN] = torch.tensor(request.frozen_hash, dtype=torch.uint8)
-    state = layout.to_untied_state(weights)
-    fresh = {name: state[name] for name in layout.frozen if f"{FROZEN}.{name}" not in weights}
+    layout.require_fits("weights", weights)
+    fresh = select_lazily(layout.frozen, [name for name in layout.frozen if f"{FROZEN}.{name}" not in weights])
     known = replace(known, other={name: first for name, first in layout.names if name != first})
     if request.omit_base and (base := find_base_reference(module, fresh)):
-        fresh = {name: tensor for name, tensor in fresh.items() if name not in base.tensors}
+        fresh = select_lazily(fresh, [name for name in fresh if name not in base.tensors])
         known = replace(known, base=base)
     frozen = {f"{FROZEN}.{name}": tensor for name, tensor in fresh.items()}
     description = {

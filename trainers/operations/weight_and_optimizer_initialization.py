@@ -85,7 +85,7 @@ def initialize(inputs: Mapping[str, Tensors], params: Mapping[str, Json], contex
     if context.task._compute.shards_weights:
         weights = stream_initial_weights(request.model, inputs.get("given"), context)
     elif "given" not in inputs:
-        weights = context.new_model(request.model).weights()
+        weights = context.make_first_weights(request.model)
     elif COVERING in request.model:
         weights = load_pretrained_supernet(request.model, inputs["given"], context)
     elif request.source:

@@ -51,8 +51,8 @@ def get_prepare_schema(params: Mapping[str, Json]) -> ResultSchema:
 def prepare(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
     """Warm up the worker. There are no inputs or outputs, and a repeated call is free.
 
-    The warm-up computes the first batch's gradient on a throwaway model, so that it leaves no module state behind. Its
-    errors are ignored, because the real work raises them again.
+    The warm-up computes the first batch's gradient on a throwaway model, so that it leaves no module state behind; see
+    `Context.lend_new_model`. Its errors are ignored, because the real work raises them again.
 
     Metrics: <split>_samples, parameters, rehearsed (0 or 1), the splits' fingerprints and those of `measure_workload`.
 
@@ -81,10 +81,9 @@ def _prepare_worker(request: PrepareParams, context: Context) -> Mapping[str, fl
 
 
 def _warm_up(request: PrepareParams, arguments: Mapping[str, Any], context: Context) -> Mapping[str, float]:
-    model = context.new_model(arguments)
-    model.module.train()
     block = get_block(context.order(0), 0, request.batch_size)
-    with context.randomness():
+    with context.lend_new_model(arguments) as model, context.randomness():
+        model.module.train()
         operations = count_flops(
             lambda: TrainingStep(model, request, context, interruptible=True).compute_gradient(block), context.device
         )

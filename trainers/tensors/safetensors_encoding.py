@@ -145,6 +145,9 @@ def same_bits(first: Tensor, other: Tensor) -> bool:
     """Return True for equal dtypes, shapes and bytes (-0.0 differs from 0.0). Cost: 0.1 ms per million float32."""
     if (first.dtype, first.shape) != (other.dtype, other.shape):
         return False
+    is_on_one_device = not first.is_cpu and first.device == other.device
+    if is_on_one_device and (first.data_ptr(), first.stride()) == (other.data_ptr(), other.stride()):
+        return True
     left, right = (t if t.is_cpu and t.is_contiguous() else t.detach().cpu().contiguous() for t in (first, other))
     return left.data_ptr() == right.data_ptr() or not _memcmp(left.data_ptr(), right.data_ptr(), left.nbytes)
 

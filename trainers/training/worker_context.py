@@ -11,6 +11,7 @@ from functools import lru_cache, partial
 from itertools import islice
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
@@ -34,7 +35,7 @@ from ripieno.trainers.model_interface import ModelInterface
 from ripieno.trainers.models.discarded_models import DiscardedModels
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.models.model_construction import build_model
-from ripieno.trainers.models.sharded_model_metadata import Outline, build_outline, build_without_values
+from ripieno.trainers.models.sharded_model_metadata import Outline, build_outline, build_without_values, get_state
 from ripieno.trainers.optimizing.functional_optimizer import Stepper
 from ripieno.trainers.optimizing.lr_schedules import Schedule, Scheduled
 from ripieno.trainers.rng_seeding import are_draws_secret, derive_seed, make_secret_rng, seed_rngs, seed_shared_rngs
@@ -44,6 +45,8 @@ from ripieno.trainers.tasks.metric_accumulation import FINGERPRINT
 from ripieno.trainers.tasks.sample_costs import read_sample_costs
 from ripieno.trainers.tasks.sample_order import compute_custom_order, has_custom_order
 from ripieno.trainers.tasks.task_base_class import Task
+from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
+from ripieno.trainers.tensors.device_transfer import copy_to_host
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.batch_cutting import BatchCutter, split_plainly
 from ripieno.trainers.training.batch_division import BatchDivision
@@ -95,6 +98,13 @@ class SingleItemCache(Generic[T]):
             self._held = None  # free the old item before building the new one
             self._held = (key, make())
         return self._held[1]
+
+    def clear(self) -> None:
+        self._held = None
+
+    def find(self, key: Hashable) -> T | None:
+        """Return the item if it has this key."""
+        return self._held[1] if self._held is not None and self._held[0] == key else None
 
 
 @dataclass(slots=True)
@@ -152,6 +162,7 @@ class Context:
     division: BatchDivision = field(default_factory=BatchDivision)
     _run_seed: int | None = None  # set if `seed` differs from the run's seed
     _models: SingleItemCache[FlatModel] = field(default_factory=SingleItemCache)
+    _first_weights: WeakKeyDictionary[FlatModel, Tensors] = field(default_factory=WeakKeyDictionary)
     _discarded: DiscardedModels = field(default_factory=DiscardedModels)
     _outlines: SingleItemCache[Outline] = field(default_factory=SingleItemCache)
     _keepable: set[str] = field(default_factory=set)
@@ -194,7 +205,38 @@ class Context:
     def model(self, arguments: Mapping[str, Any]) -> FlatModel:
         """Return the cached model for these arguments (see `build_model`), with whichever weights were last loaded."""
         self._discarded.collect()
-        return self._models.get(_make_cache_key(arguments), lambda: self._build_flat_model(arguments, self.run_seed))
+        return self._models.get(_make_cache_key(arguments), lambda: self._build_resident_model(arguments))
+
+    def find_model_with_base(self, arguments: Mapping[str, Any]) -> FlatModel | None:
+        """Return the cached model if it has these arguments and a frozen base, which no second model should load."""
+        model = self._models.find(_make_cache_key(arguments))
+        return model if model is not None and model.has_base else None
+
+    def make_first_weights(self, arguments: Mapping[str, Any]) -> Tensors:
+        """Return the weights of `new_model`.
+
+        Cost: Builds one model, unless the cached one has a frozen base and this is the run's seed. Beside such a base,
+            the new model stays where `Task.model` puts it.
+        """
+        if (model := self.find_model_with_base(arguments)) is None:
+            return self.new_model(arguments).weights()
+        if self.seed == self.run_seed and model in self._first_weights:
+            return {name: tensor.clone() for name, tensor in self._first_weights[model].items()}
+        weights = copy_to_host(model.layout.flatten_state(_build_state(self.task, arguments, self.seed, self.device)))
+        release_freed_memory()
+        return weights
+
+    @contextmanager
+    def lend_new_model(self, arguments: Mapping[str, Any]) -> Iterator[FlatModel]:
+        """Yield a model for a trial pass. It is discarded afterwards, unless it has a frozen base."""
+        cached = self._models.find(_make_cache_key(arguments))
+        model = self.model(arguments) if cached is None or cached.has_base else self.new_model(arguments)
+        try:
+            yield model
+        finally:
+            model.module.zero_grad()
+            if cached is None and not model.has_base:
+                self._models.clear()
 
     def outline(self, arguments: Mapping[str, Any]) -> Outline:
         """Return the model's module and layout, for work that runs no pass. A sharded model is not built in memory."""
@@ -216,20 +258,35 @@ class Context:
 
         Raises:
             ModelUnsupported: See `require_loadable`.
-        Cost: Builds one model.
+        Cost: Builds one model, unless the cached one has a frozen base. That one is checked instead.
         """
         key = _make_cache_key(arguments)
-        if key not in self._keepable:
+        if key in self._keepable:
+            return
+        if model := self.find_model_with_base(arguments):
+            model.require_reloadable(weights)
+        else:
             layout, seed = self.outline(arguments).layout, derive_seed(self.run_seed, "another drawing", 0)
             build = partial(build_without_values, seed=seed) if self.task._compute.shards_weights else build_model
             with seed_shared_rngs(seed, self.device):
                 require_loadable(layout, weights, build(self.task, arguments))
-            self._keepable.add(key)
+        self._keepable.add(key)
 
-    def _build_flat_model(self, arguments: Mapping[str, Any], seed: int) -> FlatModel:
+    def _build_resident_model(self, arguments: Mapping[str, Any]) -> FlatModel:
+        rebuild = partial(_build_state, self.task, dict(arguments), self.run_seed, self.device)
+        model = self._build_flat_model(arguments, self.run_seed, rebuild)
+        if model.has_base:
+            release_freed_memory()
+            if 2 * model.layout.size <= model.layout.parameters:  # else their copy would cost more than it saves
+                self._first_weights[model] = model.weights()
+        return model
+
+    def _build_flat_model(
+        self, arguments: Mapping[str, Any], seed: int, rebuild: Callable[[], Tensors] | None = None
+    ) -> FlatModel:
         self._discarded.collect()
         with seed_shared_rngs(seed, self.device):
-            model = FlatModel(build_model(self.task, arguments), self.device)
+            model = FlatModel(build_model(self.task, arguments), self.device, rebuild)
         if self.device.type != "cpu":
             self._discarded.watch(model)
         return model
@@ -238,7 +295,8 @@ class Context:
         """Return the cached optimizer over that model's flat parameters. Raises OptimizerInvalid."""
         key = _make_cache_key(arguments), _make_cache_key(optimizer)
         return self._steppers.get(
-            key, lambda: Stepper(self.outline(arguments).layout, optimizer, on_cpu=self.device.type == "cpu")
+            key,
+            lambda: Stepper(self.outline(arguments).layout.drop_values(), optimizer, on_cpu=self.device.type == "cpu"),
         )
 
     def scheduled(self, scheduled: Scheduled, optimizer: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -469,6 +527,12 @@ class Context:
         if behaviors.compares_classes_of_splits(task._compute.behavior) and not task._compute.predicts:
             named = {f"{type(task).__name__}.data({split})": data for split, data in datasets.items()}
             require_same_classes(named, shares_head=not (task._has_custom_loss or task._has_custom_metrics))
+
+
+def _build_state(task: Task, arguments: Mapping[str, Any], seed: int, device: torch.device) -> Tensors:
+    """Return the tensors of a new model, whichever mode the caller is in."""
+    with seed_shared_rngs(seed, device), torch.enable_grad(), torch.autocast(device.type, enabled=False):
+        return get_state(build_model(task, arguments))
 
 
 def _make_cache_key(settings: Mapping[str, Any]) -> str:

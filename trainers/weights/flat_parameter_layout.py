@@ -12,8 +12,8 @@ A gradient has the first two, with the gradient in place of the parameters, and:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 import torch
@@ -21,6 +21,7 @@ from torch import Tensor, nn
 
 from ripieno.trainers.errors import ModelUnsupported, WeightsMismatch
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, fingerprint, same_bits
+from ripieno.trainers.weights.lazy_tensors import LazyTensors, get_forms
 from ripieno.trainers.weights.parameter_and_buffer_lookup import EXTRA, iter_slots, require_no_overlap, require_storable
 from ripieno.trainers.weights.quantized_parameters import list_quantized_parts
 
@@ -60,10 +61,11 @@ class Layout:
     Attributes:
         pieces: The trainable parameters: those in `module.parameters()` that require gradients.
         dtype: The dtype of all trainable parameters.
-        frozen: CPU copies of the other parameters, by first name, and of the parts of quantized ones.
+        frozen: The other parameters on the CPU, by first name, and the parts of quantized ones. A large base is read
+            from its model at each access; see `frozen_forms`.
         buffers: Names of the persistent buffers and extra state; tied ones once.
         names: Every state dict key, paired with the first key of the same tensor.
-        known_hash: The `frozen_hash`, if `frozen` holds meta tensors.
+        known_hash: The `frozen_hash`, if it is not to be computed from `frozen`.
     """
 
     pieces: tuple[ParameterSlice, ...]
@@ -74,12 +76,13 @@ class Layout:
     known_hash: Tensors | None = None
 
     @classmethod
-    def from_module(cls, module: nn.Module, *, values: bool = True) -> Layout:
+    def from_module(cls, module: nn.Module, *, values: bool = True, copies: bool = True) -> Layout:
         """Compute the layout of a module.
 
         Args:
             module: The model.
             values: Keep copies of the frozen parameters. Pass False for a model on the meta device.
+            copies: If False, `frozen` holds the module's own tensors, wherever they are.
 
         Returns:
             The layout.
@@ -116,7 +119,10 @@ class Layout:
         return cls(
             pieces=tuple(ParameterSlice.from_tensor(name, tensor) for name, tensor in trained.items()),
             dtype=_require_single_dtype(trained),
-            frozen={name: tensor.detach().to(device, copy=True).contiguous() for name, tensor in frozen.items()},
+            frozen={
+                name: tensor.detach().to(device, copy=True).contiguous() if copies else tensor.detach()
+                for name, tensor in frozen.items()
+            },
             buffers=tuple(buffers),
             names=tuple(names),
         )
@@ -134,7 +140,17 @@ class Layout:
     @property
     def parameters(self) -> int:
         """Number of elements in all parameters, including frozen ones."""
-        return self.size + sum(tensor.numel() for tensor in self.frozen.values())
+        return self.size + sum(tensor.numel() for tensor in self.frozen_forms.values())
+
+    @property
+    def frozen_forms(self) -> Tensors:
+        """Tensors with the shapes and dtypes of `frozen`, which are free to access."""
+        return get_forms(self.frozen)
+
+    def drop_values(self) -> Layout:
+        """Return a layout without the values of `frozen`, which does not keep its model in memory."""
+        forms = {name: tensor.to("meta") for name, tensor in self.frozen_forms.items()}
+        return replace(self, frozen=forms, known_hash=self.frozen_hash)
 
     @cached_property
     def frozen_hash(self) -> Tensors:
@@ -148,7 +164,8 @@ class Layout:
 
     def get_frozen(self, weights: Tensors, name: str) -> Tensor:
         """Return the value of a frozen parameter in these weights."""
-        return weights.get(f"{FROZEN}.{name}", self.frozen[name])
+        key = f"{FROZEN}.{name}"
+        return weights[key] if key in weights else self.frozen[name]
 
     def to_state_dict(self, weights: Tensors) -> dict[str, Tensor]:
         """Return the weights as a state dict of read-only views. Raises WeightsMismatch."""
@@ -165,20 +182,28 @@ class Layout:
             **{name: weights[BUFFER + name] for name in self.buffers},
         }
 
-    def flatten_state(self, state: Tensors) -> dict[str, Tensor]:
+    def view_untied_state(self, weights: Tensors) -> Tensors:
+        """Do as `to_untied_state`, but read a frozen base from its model only when a tensor is accessed."""
+        if not isinstance(self.frozen, LazyTensors):
+            return self.to_untied_state(weights)
+        forms = self.drop_values().to_untied_state(weights)
+        return LazyTensors(forms, lambda name: self.get_frozen(weights, name) if name in self.frozen else forms[name])
+
+    def flatten_state(self, state: Tensors, unchanged: Collection[str] = ()) -> dict[str, Tensor]:
         """Copy a state dict into a weights value; the inverse of `to_state_dict`.
 
-        Tied tensors may appear under any one of their names, as safetensors' `save_model` writes them.
+        Tied tensors may appear under any one of their names, as safetensors' `save_model` writes them. The frozen
+        parameters in `unchanged` may be missing, and keep their values.
 
         Raises:
             WeightsMismatch: A name, a shape or a parameter's dtype does not match the model.
         """
-        found = self._match_state(state)
+        found = self._match_state({**{name: self.frozen_forms[name] for name in unchanged}, **state})
         parts = [found[piece.name].detach().reshape(-1) for piece in self.pieces]
         return {
             PARAMETERS: torch.cat(parts) if parts else torch.empty(0, dtype=self.dtype),
             **{BUFFER + name: found[name].clone() for name in self.buffers},
-            **self.encode_frozen({name: found[name] for name in self.frozen}),
+            **self.encode_frozen({name: found[name] for name in self.frozen if name not in unchanged}),
         }
 
     def stream_state(self, state: Tensors, allocate: Callable[[Tensors], Tensors]) -> Tensors:
@@ -216,7 +241,7 @@ class Layout:
     def forms(self) -> Iterator[tuple[str, tuple[int, ...], torch.dtype]]:
         """Name, shape and dtype of every parameter, trained ones first, tied ones once."""
         yield from ((piece.name, piece.shape, self.dtype) for piece in self.pieces)
-        yield from ((name, tuple(tensor.shape), tensor.dtype) for name, tensor in self.frozen.items())
+        yield from ((name, tuple(tensor.shape), tensor.dtype) for name, tensor in self.frozen_forms.items())
 
     def encode_frozen(self, tensors: Tensors) -> dict[str, Tensor]:
         """Return the hash entry, and copies of those frozen tensors that differ from the layout's."""
@@ -249,7 +274,7 @@ class Layout:
             )
         for name, tensor in value.items():
             _, separator, owner = name.partition(f"{FROZEN}.")
-            if separator and (owner not in self.frozen or tensor.shape != self.frozen[owner].shape):
+            if separator and (owner not in self.frozen or tensor.shape != self.frozen_forms[owner].shape):
                 raise WeightsMismatch(description, "no such frozen parameter", name)
 
 

@@ -37,7 +37,7 @@ def load_model(module: nn.Module, file: Path) -> nn.Module:
 
     Tied tensors may appear under any one of their names. Errors of `load_state_dict` pass through.
     """
-    layout = Layout.from_module(module)
+    layout = Layout.from_module(module, copies=False)
     first = dict(layout.names)
     stored = load_file(str(file))
     if COMPRESSED in stored:

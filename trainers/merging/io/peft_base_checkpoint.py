@@ -14,6 +14,7 @@ from ripieno.trainers.merging.io.checkpoint_reader import open_source
 from ripieno.trainers.merging.io.huggingface_hub_download import resolve_model_path
 from ripieno.trainers.merging.source_model_interface import Source
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, fingerprint, same_bits
+from ripieno.trainers.weights.lazy_tensors import select_lazily
 from ripieno.trainers.weights.model_description import read_description
 from ripieno.trainers.weights.peft_adapter_file import BaseReference
 
@@ -35,7 +36,7 @@ def find_base_reference(module: nn.Module, frozen: Tensors) -> BaseReference | N
         stored = next((suffix for suffix in suffixes if suffix in source.headers), None)
         if stored is not None and same_bits(tensor, source.tensor(stored).to(tensor.dtype)):
             found[key] = (stored, str(tensor.dtype).removeprefix("torch."))
-    return BaseReference(locations, found, fingerprint({key: frozen[key] for key in found})) if found else None
+    return BaseReference(locations, found, fingerprint(select_lazily(frozen, found))) if found else None
 
 
 def write_with_base(file: Path, target: Path) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -46,11 +46,15 @@ def select_calibration_samples(context: Context, sources: int, samples: int, dat
 
 
 def finalize_merge(
-    model: FlatModel, merged: Mapping[str, Tensor], sources: Sequence[InMemory], context: Context
+    model: FlatModel,
+    merged: Mapping[str, Tensor],
+    sources: Sequence[InMemory],
+    context: Context,
+    unchanged: Collection[str] = (),
 ) -> Tensors:
     """Convert merged tensors to a weights value, with the sources' masks and re-estimated BatchNorm statistics."""
     states = [source.tensors for source in sources]
-    weights = mask_merge(model.layout, model.layout.flatten_state(merged), states, context.task)
+    weights = mask_merge(model.layout, model.layout.flatten_state(merged, unchanged), states, context.task)
     if not find_batch_norms(model.module) or not context.samples(Split.TRAIN):
         return weights
     model.load(weights)

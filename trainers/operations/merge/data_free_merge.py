@@ -12,6 +12,7 @@ from ripieno.trainers.operations.merge.batch_norm_calibration import finalize_me
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
+from ripieno.trainers.weights.flat_parameter_layout import FROZEN
 
 
 class MergeParams(msgspec.Struct, frozen=True):
@@ -41,5 +42,9 @@ def merge_models(inputs: Mapping[str, Tensors], params: Mapping[str, Json], cont
         wrap_weights(name, model.layout, inputs[name]) for name in map("source.{}".format, range(request.sources))
     ]
     base = wrap_weights("base", model.layout, inputs["base"]) if method.needs_base else None
-    merged = merge_by_products(Plan(method, method.options(request.options), tuple(sources), base))
-    return {"weights": finalize_merge(model, merged, sources, context)}, {}
+    overridden = {
+        key.removeprefix(f"{FROZEN}.") for value in inputs.values() for key in value if key.startswith(FROZEN)
+    }
+    unchanged = set() if method.scales else set(model.layout.frozen) - overridden  # alike in all, so they stay
+    merged = merge_by_products(Plan(method, method.options(request.options), tuple(sources), base), unchanged)
+    return {"weights": finalize_merge(model, merged, sources, context, unchanged)}, {}

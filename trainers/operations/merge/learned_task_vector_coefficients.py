@@ -65,7 +65,7 @@ def run_atlas(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
         )
     buffers = {name: tensor.clone() for name, tensor in base.items() if name.startswith(BUFFER)}
     weights: Tensors = {**base, **buffers, PARAMETERS: combination.combine(learned.scalars)}
-    weights = mask_merge(model.layout, weights, [model.layout.to_untied_state(s) for s in sources], context.task)
+    weights = mask_merge(model.layout, weights, [model.layout.view_untied_state(s) for s in sources], context.task)
     return {"weights": weights}, {
         "loss_before": learned.before,
         "loss_after": learned.after,

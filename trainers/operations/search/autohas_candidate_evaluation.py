@@ -107,8 +107,7 @@ def train_candidate(
 
 def _make_initial_weights(request: CandidateParams, inputs: Mapping[str, Tensors], seeded: Context) -> Tensors:
     """Return the initial weights. Buffers are not shared, because statistics are specific to an architecture."""
-    model: FlatModel = seeded.new_model(request.model)
-    weights = model.weights()
+    model, weights = seeded.model(request.model), seeded.make_first_weights(request.model)
     seeded.require_keepable(request.model, weights)
     if "shared" in inputs:
         behavior = seeded.task._compute.behavior

@@ -160,7 +160,7 @@ def compute_segment_metrics(
 def make_initial_weights(request: TrialParams, context: Context) -> Tensors:
     seed = derive_seed(context.seed, "first weights", request.first) if request.first else context.seed
     seeded = context.with_seed(seed)
-    weights = initialize_weights(request.model, seeded.new_model(request.model).weights(), Split.TRAIN, seeded)
+    weights = initialize_weights(request.model, seeded.make_first_weights(request.model), Split.TRAIN, seeded)
     context.require_keepable(request.model, weights)
     return weights
 
