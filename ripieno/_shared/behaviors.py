@@ -354,6 +354,9 @@ allows_rough_mean_norm = _since(6)
 compares_classes_of_splits = _since(7)
 """Loading a split fails if its class names contradict those of another split, or those of its own parts."""
 
+evaluates_without_cache = _since(7)
+"""A Hugging Face model keeps no cache of keys and values in a pass without gradients, except to generate text."""
+
 # -- Version 7: train --------------------------------------------------------------------------------------------------
 
 follows_moving_stragglers = _since(7)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from copy import deepcopy
 from functools import cached_property
 from importlib import import_module
@@ -90,6 +90,20 @@ def silence_transformers(*, warnings: bool = True) -> Iterator[None]:
     finally:
         logging.set_verbosity(level)
         set_hook(previous)
+
+
+@contextmanager
+def _disable_cache(model: nn.Module) -> Iterator[None]:
+    """Turn `use_cache` off in the configurations, as transformers' Trainer does. A wrapper may not pass it on."""
+    configs = (vars(module).get("config") for module in model.modules())
+    caching: list[Any] = [config for config in configs if getattr(config, "use_cache", None) is True]
+    try:
+        for config in caching:
+            config.use_cache = False
+        yield
+    finally:
+        for config in caching:
+            config.use_cache = True
 
 
 class HuggingFaceTask(Task):
@@ -531,13 +545,20 @@ class HuggingFaceTask(Task):
         is_padded = self._media_kind == "audio" and "input_values" in inputs and "attention_mask" in inputs
         splits_batch = is_padded and behaviors.evaluates_audio_unpadded(self._compute.behavior)
         if not splits_batch or self._compute.shards_weights:
-            return model(**inputs)
+            with self._omit_cache(model):
+                return model(**inputs)
         parts = [
             model(**{name: x[row, None] if name == LABELS else x[row, None, :length] for name, x in inputs.items()})
             for row, length in enumerate(inputs["attention_mask"].sum(1).tolist())
         ]
         loss = torch.stack([part.loss for part in parts]).mean() if LABELS in inputs else None
         return type(parts[0])(loss=loss, logits=torch.cat([part.logits for part in parts]))
+
+    def _omit_cache(self, model: nn.Module) -> AbstractContextManager[None]:
+        """Keep no keys and values in a pass without gradients, where they would outweigh all other activations."""
+        if torch.is_grad_enabled() or not behaviors.evaluates_without_cache(self._compute.behavior):
+            return nullcontext()
+        return _disable_cache(model)
 
     def _renumber_ids(self, label: Any) -> Any:
         """Convert the data's class ids to those of a trained model, which may order the classes differently."""
@@ -587,6 +608,10 @@ class HuggingFaceTask(Task):
         if self._class_ids:
             labels = renumber(labels, list(self._class_ids), get_config(model).id2label)
         inputs = {**batch, LABELS: labels}
-        outputs = self._call_model(model, inputs) if evaluates else model(**inputs)
+        if evaluates:
+            outputs = self._call_model(model, inputs)
+        else:
+            with self._omit_cache(model):
+                outputs = model(**inputs)
         predicted = labels[:, 1:] if self._objective == "causal" else labels
         return Weighted(outputs.loss, count_cross_entropy_targets(predicted, len(labels))), outputs, labels
