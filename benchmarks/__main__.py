@@ -24,6 +24,7 @@ BENCHMARKS = {
     "fine_tuning_memory": "peak memory of fine-tuning MiniLM, by process, against a plain loop; needs the Hub",
     "gallery": "scores of the tasks in examples/gallery against plain loops, and plots of their models; --part NAME",
     "gangs": "a two-process worker against torchrun and Ray Train; --part ddp, fsdp, deepspeed, quorums or memory",
+    "peak_memory": "peak memory of each verb in copies of the model, at a usual count and at ten times that",
     "regressions": "four programs under this code and under the previous release, in turn; --part NAME",
     "scalability": "cost per item of every loop whose size users control, at 100 to 10,000 items; --part NAME",
     "search_quality": "architecture search at equal cost; --part 'equal time', transformers, defaults or NAME",

@@ -25,6 +25,12 @@ def get_device_name(device: torch.device) -> str:
     return device.type if get_name is None else str(get_name(device))
 
 
+def get_memory_bytes(device: torch.device) -> int:
+    """Return an accelerator's memory, or 0 if torch does not tell it."""
+    get_properties = getattr(torch.get_device_module(device), "get_device_properties", None)
+    return 0 if get_properties is None else int(getattr(get_properties(device), "total_memory", 0))
+
+
 def limit_memory(device: torch.device, fraction: float) -> None:
     """Let this process allocate only a fraction of the current device's memory, so that it cannot starve others."""
     if (set_fraction := getattr(torch.get_device_module(device), "set_per_process_memory_fraction", None)) is None:

@@ -65,6 +65,11 @@ def with_memory_overrides(spec: Spec, *stages: MemoryOverrides) -> Spec:
     return copied
 
 
+def get_training_loop(spec: Spec) -> Any:
+    """Return the section that has a stage's `batch_size` and `micro_batch_size`, or None if it does not train."""
+    return spec.train or (spec.federate and spec.federate.local) or spec.search or (spec.merge and spec.merge.parents)
+
+
 def _get_micro_batch(spec: Spec) -> int:
-    loop = spec.train or (spec.federate and spec.federate.local) or spec.search or (spec.merge and spec.merge.parents)
+    loop = get_training_loop(spec)
     return (loop and loop.micro_batch_size) or WHOLE_BATCH

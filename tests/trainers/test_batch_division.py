@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from pyarrow.parquet import read_table
 from safetensors.torch import load_file
 from torch.nn.functional import cross_entropy
 
@@ -203,3 +204,16 @@ def test_a_run_that_failed_for_memory_resumes_with_other_sizes_and_replays(tmp_p
     outcome = resume(failed.folder, memory=memory, open_pool=open_inline_pool, observers=[sizes := Sizes()])
     assert sizes.found == {("training", 3), ("evaluation", 5)}
     require_replay(outcome, monkeypatch)
+
+
+@pytest.mark.slow
+def test_predictions_are_those_of_whole_batches_and_replay(tmp_path, monkeypatch):
+    trained = start(make_spec(tmp_path, VERBS["central"]), open_pool=open_inline_pool)
+    spec = make_spec(tmp_path, {"predict": {"workers": 1, "start": f"run:{trained.run}"}})
+    whole = start(spec, open_pool=open_inline_pool)
+    monkeypatch.setenv(HOLDS, "9")
+    divided = start(spec, open_pool=open_inline_pool, observers=[sizes := Sizes()])
+    assert sizes.found == {("evaluation", 6)}
+    tables = [read_table(run.folder / "results" / "predictions.parquet") for run in (whole, divided)]
+    assert tables[0]["prediction"] == tables[1]["prediction"]
+    require_replay(divided, monkeypatch)

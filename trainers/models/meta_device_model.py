@@ -18,6 +18,7 @@ import numpy
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
+from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
@@ -67,6 +68,31 @@ def build_on_meta(task: Task, arguments: Mapping[str, Any], seed: int) -> nn.Mod
         return model
     reset_task()
     return problem
+
+
+def build_for_shapes(task: Task, arguments: Mapping[str, Any], seed: int) -> nn.Module:
+    """Build a model of which only the shapes matter, without reading its checkpoint if `Task.model` allows that."""
+    attributes = dict(vars(task))
+    try:
+        with _UnreadCheckpoints():
+            return _MetaBuild().run(task, arguments, seed)
+    except Exception:  # it may need the values; any other error is raised again below
+        vars(task).clear()
+        vars(task).update(attributes)
+    with seed_shared_rngs(seed, CPU):
+        return build_model(task, arguments)
+
+
+class _UnreadCheckpoints(TorchFunctionMode):
+    """Converts a large tensor that maps a file, as those of safetensors do, on the meta device."""
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if function is Tensor.to and args[0].is_cpu and not args[0].is_sparse:
+            storage = args[0].untyped_storage()
+            if storage.nbytes() > REAL_BYTES and not storage.resizable() and args[0].numel() >= MIN_META_ELEMENTS:
+                converted = args[0].new_empty(0).to(*args[1:], **kwargs or {})
+                return torch.empty_like(args[0], device="meta", dtype=converted.dtype)
+        return function(*args, **kwargs or {})
 
 
 @contextmanager

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from math import prod
 from pathlib import Path
+from typing import NamedTuple
 
 from ripieno._shared.machine_size import measure_machine
 from ripieno.cluster.forkserver import ForkServer
@@ -19,6 +20,7 @@ from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFail
 from ripieno.orchestrator.errors import NoPlace, RunFailed
 from ripieno.orchestrator.merge.streaming_merge_plan import build_merge_plan
 from ripieno.orchestrator.runs.preflight.check_cluster_capacity import require_capacity
+from ripieno.orchestrator.runs.preflight.memory_estimate import estimate_memory
 from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.runtime.models.previous_stage_artifacts import map_previous_files
 from ripieno.orchestrator.runtime.summary.run_outcome_types import Plan
@@ -33,6 +35,14 @@ from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking
 from ripieno.trainers.merging import describe_bytes
 
 
+class _TaskPlan(NamedTuple):
+    """The rows that need the task, the number of parameters, and why the run cannot fit in memory, or ""."""
+
+    rows: Sequence[tuple[str, str]] = ()
+    parameters: int = 0
+    refusal: str = ""
+
+
 def plan_run(spec: Spec, address: str | None, cluster: Prestart | None = None) -> Plan:
     """Load the task and its data and query the cluster's resources, without writing anything.
 
@@ -41,7 +51,7 @@ def plan_run(spec: Spec, address: str | None, cluster: Prestart | None = None) -
         cluster: Where to start a worker that loads the task, if the run has GPUs or other hosts.
 
     Raises:
-        NoPlace: The cluster is unreachable or too small for the run.
+        NoPlace: The cluster is unreachable or too small for the run, or a worker's memory is.
     """
     warning = check_tracking(spec, "check", ForkServer.get_inherited())
     return replace(_make_plan(spec, address, cluster), warnings=(warning,) if warning else ())
@@ -58,7 +68,9 @@ def _make_plan(spec: Spec, address: str | None, cluster: Prestart | None) -> Pla
     if address is None:  # a local Ray declares as many CPUs as the run needs, so report the real count
         available = {**available, "CPU": float(measure_machine().cpus)}
     verb = get_verb(spec)
-    rows, parameters = _plan_task(spec, cluster) if spec.task else ((), 0)
+    rows, parameters, refusal = _plan_task(spec, cluster) if spec.task else _TaskPlan()
+    if refusal:
+        raise NoPlace(refusal)
     state = Path(spec.state).resolve()
     return Plan(
         task=spec.task,
@@ -78,26 +90,40 @@ def _make_plan(spec: Spec, address: str | None, cluster: Prestart | None) -> Pla
     )
 
 
-def _plan_task(spec: Spec, cluster: Prestart | None) -> tuple[Sequence[tuple[str, str]], int]:
-    """Return the verb's rows about the data, and the number of parameters."""
+def _plan_task(spec: Spec, cluster: Prestart | None) -> _TaskPlan:
+    """Load the task where its workers would, and plan there."""
     if cluster is not None and needs_worker(spec, cluster.address):
         with suppress(NoPlace), launch_single_worker(spec, cluster) as worker:  # the dry run reports NoPlace
             try:
                 return worker.call(_load_and_plan, spec.model_dump(mode="json"))
             except WorkFailed as error:
                 raise RunFailed(error.failure.message, traceback=error.failure.traceback) from error
+        return _plan_locally(spec, is_on_worker_host=False)
     return _plan_locally(spec)
 
 
-def _load_and_plan(folder: SharedFolder, spec: Json) -> tuple[Sequence[tuple[str, str]], int]:
+def _load_and_plan(folder: SharedFolder, spec: Json) -> _TaskPlan:
     return _plan_locally(parse_stored(spec))
 
 
-def _plan_locally(spec: Spec) -> tuple[Sequence[tuple[str, str]], int]:
+def _plan_locally(spec: Spec, *, is_on_worker_host: bool = True) -> _TaskPlan:
+    from ripieno.trainers.devices import find_accelerator, get_memory_bytes
+    from ripieno.trainers.dry_run import DryRunPlan
+
     spec = get_verb(spec).resolved(spec) if spec.predict else spec  # the model's file has its arguments
     local = LocalTask(spec)
     local.set_previous(map_previous_files(spec))
-    return [*get_verb(spec).plan(spec, local)], local.parameters()
+    rows, planned = get_verb(spec).plan(spec, local), get_verb(spec).dry_run(spec)
+    plan = DryRunPlan(spec.section.pick_example_model(), evaluated_splits=()) if planned is None else planned.plan
+    if spec.trainer or spec.served:  # their passes are not estimated
+        plan = replace(plan, trained_splits=(), evaluated_splits=())
+    share = spec.resources.per_worker.gpu
+    gpu = find_accelerator() if share and is_on_worker_host else None
+    profile = local.profile_memory(plan, gpu)
+    gpu_bytes = 0 if gpu is None else int(get_memory_bytes(gpu) * min(share, 1))
+    host_bytes = measure_machine().memory_bytes if is_on_worker_host else 0
+    memory = estimate_memory(spec, profile, plan.batch_size, gpu_bytes, host_bytes)
+    return _TaskPlan([*rows, *memory.rows], profile.parameters, memory.refusal)
 
 
 def _describe_frozen(spec: Spec) -> Iterator[tuple[str, str]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from pkgutil import resolve_name
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
 from ripieno.orchestrator.engine.core.messages import AGGREGATOR, LEASE, RESIDENT, Ref, Work, make_resident_ref
@@ -24,6 +24,12 @@ from ripieno.trainers import Context, Split, Tensors, load_task, make_determinis
 from ripieno.trainers.training.batch_division import BatchDivision
 from ripieno.trainers.training.task_interface import describe_task
 from ripieno.trainers.weights.model_description import ModelDescription
+
+if TYPE_CHECKING:
+    import torch
+
+    from ripieno.trainers.dry_run import DryRunPlan
+    from ripieno.trainers.dry_run.memory_profile import MemoryProfile
 
 
 class LocalTask:
@@ -101,6 +107,13 @@ class LocalTask:
     def parameters(self, arguments: Mapping[str, Any] | None = None) -> int:
         """Return the parameter count of the model with these arguments, by default the spec's."""
         return self._context.outline(arguments or self._spec.section.pick_example_model()).layout.parameters
+
+    @isolate_user_code()
+    def profile_memory(self, plan: DryRunPlan, gpu: torch.device | None = None) -> MemoryProfile:
+        """Measure the model and its passes without loading its weights."""
+        from ripieno.trainers.dry_run.memory_profile import profile_memory
+
+        return profile_memory(self._context if gpu is None else self._context.to(gpu), plan)
 
 
 def with_resident_outputs(execute: Execute, values: Values) -> Execute:

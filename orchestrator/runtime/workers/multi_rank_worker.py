@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import secrets
 import socket
 from collections.abc import Callable, Mapping
@@ -72,6 +73,7 @@ class Gang:
         try:
             return self._division.run(work.params, attempt, may_repeat=lambda: SHARDED not in work.params)
         except BatchDivided as divided:
+            logging.getLogger("ripieno").warning("warning: %s", divided)
             raise WorkFailed(Failure(Cause.BAD_REPLY, str(divided))) from divided
 
     def _execute_once(self, work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:

@@ -1,0 +1,1 @@
+"""Peak memory of each verb, in copies of the model."""
