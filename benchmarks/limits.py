@@ -208,6 +208,11 @@ GOALS = (
           select("full", {"round trips": "Pareto"}) / select("dynamic", {"round trips": "Pareto"}), "≥", 3),
     Check("compression", "Points of accuracy lost to a codec",
           select("points lost", compression=("int8", "int4", "top_k", "subspace")), "≤", 0.5),
+    *(Check("peak_memory", f"A worker's peak on its {where}: at ten times the count, over that at the usual one",
+            divide(f"{where}, copies", "scale", "ten times", "usual", {"process": "worker"}), "≤", 1.2)
+      for where in ("GPU", "GPU and host")),
+    *(Check("peak_memory", f"A worker's peak on its {where}, over that of plain transformers with peft",
+            select(f"{where}, over plain", process="worker"), "≤", 1.15) for where in ("GPU", "GPU and host")),
     # Federated learning
     Check("federated_simulation", "Clients/s with the MLP, over pfl-research's",
           divide("clients/s", "system", "ripieno", "pfl-research", {"model": "mlp"}), "≥", 1.25),

@@ -378,6 +378,12 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"Part": "part", "Ripieno, MB": "ripieno, MB", "Plain loop, MB": "plain, MB"},
         where=lambda row: row["ripieno, MB"] + row["plain, MB"] > 0,
     ),
+    "peak_memory_workers": Table(
+        "peak_memory", "peak_memory",
+        {"Verb": "verb", "Count": "count", "Of": "counted", "GPU": "GPU, copies",
+         "GPU and host": "GPU and host, copies"},
+        where=lambda row: row["process"] == "worker",
+    ),
     "goodput": Table(
         "goodput", "goodput",
         {"System": "system", "Runs": "runs", "Kills": "kills", "Time lost, %": with_range("lost, %"),
