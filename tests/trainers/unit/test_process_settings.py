@@ -28,6 +28,7 @@ EXAMPLES = [
     errors.BlockMissing(3, 64, 100),
     errors.FreezePatternUnmatched("encoder.*", ("head.weight", "head.bias")),
     errors.ModelUnsupported("it has no parameters"),
+    errors.BatchDivided("a batch is divided", {"training": 4}),
     errors.ModelChanged("layer.weight", "is frozen, and was changed", "Make it a buffer"),
     errors.HookInvalid("Task.after_step", "returned a list"),
     errors.NotVectorizable("layer 'norm' looks at several samples"),

@@ -76,7 +76,7 @@ def test_batches_can_have_samples_of_about_the_same_length() -> None:
 def test_a_client_draws_from_its_own_samples() -> None:
     own = torch.arange(0, SAMPLES, 4)
     data = SubsetLoader(Context(Balanced(), SEED), Split.TRAIN, own, batch_size=20)
-    batches = [batch for _, batch in data.epoch(0)]
+    batches = [data.context.batch(data.split, indices) for indices in data.steps(0)]
     seen = torch.cat([inputs for inputs, _ in batches]).flatten().long()
     assert len(seen) == len(own)
     assert set(seen.tolist()) < set(own.tolist())

@@ -160,7 +160,7 @@ def compare_client_update(case: ModelCase) -> Compared:
     context = runner.context.for_work(number)
     model = build_model(case)
     shuffled = SubsetLoader(context, Split.TRAIN, torch.arange(SAMPLES), BATCH)
-    batches = [batch for epoch in range(2) for _, batch in shuffled.epoch(epoch)]
+    batches = [shuffled.context.batch(shuffled.split, step) for epoch in range(2) for step in shuffled.steps(epoch)]
     with context.randomness():
         train_plain_loop(case, model, SGD, [(batch, nullcontext()) for batch in batches], None)
     combined, _ = runner.run(
