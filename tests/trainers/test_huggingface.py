@@ -142,6 +142,16 @@ def test_the_loss_does_not_depend_on_padding_or_the_checkpoints_dtype(tasks: Any
         assert task.model(dtype=dtype).dtype is getattr(torch, dtype)
 
 
+@pytest.mark.parametrize("name", ["Speech", "SpeechAdapter", "Summaries"])
+def test_evaluation_keeps_no_cache_and_leaves_the_configuration(tasks: Any, name: str) -> None:
+    task, caches = getattr(tasks, name)(), []
+    model, batch = task.model().eval(), task.collate(tasks.films(Split.TEST)[:4])
+    model.register_forward_hook(lambda module, inputs, outputs: caches.append(outputs.past_key_values))
+    with torch.no_grad():
+        assert task.metrics(model, batch)["loss"].mean.item() == pytest.approx(model(**batch).loss.item())
+    assert [cache is not None for cache in caches] == [False, True]
+
+
 def test_a_completion_is_learned_without_its_prompt(tasks: Any) -> None:
     task = tasks.Speech()
     task.target = "summary"
