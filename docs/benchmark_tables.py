@@ -387,6 +387,12 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "fine_tuning_memory --part distilbert", "fine_tuning_memory_distilbert",
         {"Run": "run", "Engine, GiB": "engine, GiB", "Of that shared": "of that shared"},
     ),
+    "peak_memory_workers": Table(
+        "peak_memory", "peak_memory",
+        {"Verb": "verb", "Count": "count", "Of": "counted", "GPU": "GPU, copies",
+         "GPU and host": "GPU and host, copies"},
+        where=lambda row: row["process"] == "worker",
+    ),
     "goodput": Table(
         "goodput", "goodput",
         {"System": "system", "Runs": "runs", "Kills": "kills", "Time lost, %": with_range("lost, %"),

@@ -360,6 +360,9 @@ converts_served_floats = _since(7)
 keeps_secrets_from_backups = _since(7)
 """A backup lacks the source files that Git ignores, and the secrets in the spec's command, variables and URIs."""
 
+evaluates_without_cache = _since(7)
+"""A Hugging Face model keeps no cache of keys and values in a pass without gradients, except to generate text."""
+
 # -- Version 7: train --------------------------------------------------------------------------------------------------
 
 follows_moving_stragglers = _since(7)
@@ -373,6 +376,12 @@ follows_speed_jumps = _since(7)
 
 takes_over_early = _since(7)
 """With `train.balance`, workers that are done compute the batches of a late one if that is faster than waiting."""
+
+pins_repeated_passes = _since(7)
+"""A step that is repeated from the log asks for its original pass sizes, even if its batches were not divided."""
+
+spares_blocks_of_adapted_workers = _since(7)
+"""A gradient that fails while its worker turns to smaller passes, or stops overlapping, is not its batch's fault."""
 
 # -- Version 7: federate -----------------------------------------------------------------------------------------------
 

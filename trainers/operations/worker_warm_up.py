@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -50,8 +51,8 @@ def get_prepare_schema(params: Mapping[str, Json]) -> ResultSchema:
 def prepare(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
     """Warm up the worker. There are no inputs or outputs, and a repeated call is free.
 
-    The warm-up computes the first batch's gradient on a throwaway model, so that it leaves no module state behind. Its
-    errors are ignored, because the real work raises them again.
+    The warm-up computes the first batch's gradient on a throwaway model, so that it leaves no module state behind; see
+    `Context.lend_new_model`. Its errors are ignored, because the real work raises them again.
 
     Metrics: <split>_samples, parameters, rehearsed (0 or 1), the splits' fingerprints and those of `measure_workload`.
 
@@ -74,16 +75,15 @@ def _prepare_worker(request: PrepareParams, context: Context) -> Mapping[str, fl
         context.prepare_cutter()  # its model is freed before the next is built
         metrics["rehearsed"] = 0.0
         with suppress(Exception), mute_logging():  # the user's code may raise anything
-            metrics |= _warm_up(request, request.model, context)
+            metrics |= context.division.repeat(partial(_warm_up, request, request.model, context))
             metrics["rehearsed"] = 1.0
     return {**metrics, "parameters": float(context.outline(request.model).layout.parameters)}
 
 
 def _warm_up(request: PrepareParams, arguments: Mapping[str, Any], context: Context) -> Mapping[str, float]:
-    model = context.new_model(arguments)
-    model.module.train()
     block = get_block(context.order(0), 0, request.batch_size)
-    with context.randomness():
+    with context.lend_new_model(arguments) as model, context.randomness():
+        model.module.train()
         operations = count_flops(
             lambda: TrainingStep(model, request, context, interruptible=True).compute_gradient(block), context.device
         )

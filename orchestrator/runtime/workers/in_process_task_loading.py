@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from pkgutil import resolve_name
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
 from ripieno.orchestrator.engine.core.messages import AGGREGATOR, LEASE, RESIDENT, Ref, Work, make_resident_ref
@@ -19,9 +19,17 @@ from ripieno.orchestrator.runtime.workers.work_item_execution import make_execut
 from ripieno.orchestrator.runtime.workers.worker_process_setup import TaskSettings, resolve_device
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
+from ripieno.orchestrator.spec.memory_overrides import get_memory_overrides
 from ripieno.trainers import Context, Split, Tensors, load_task, make_deterministic
+from ripieno.trainers.training.batch_division import BatchDivision
 from ripieno.trainers.training.task_interface import describe_task
 from ripieno.trainers.weights.model_description import ModelDescription
+
+if TYPE_CHECKING:
+    import torch
+
+    from ripieno.trainers.dry_run import DryRunPlan
+    from ripieno.trainers.dry_run.memory_profile import MemoryProfile
 
 
 class LocalTask:
@@ -37,9 +45,13 @@ class LocalTask:
         make_deterministic(spec.threads, spec.deterministic)
         self._spec, self._paths, self._device = spec, tuple(paths), device
         add_import_paths(*paths)
-        task = load_task(spec.worker_task, compute=spec.compute)
+        overrides = get_memory_overrides(spec)
+        task = load_task(spec.worker_task, compute=overrides.apply(spec.compute))
         batch, precision = spec.evaluation_batch_size, spec.evaluation_precision
-        self._context = Context(task, spec.seed, evaluation_batch=batch, evaluation_precision=precision)
+        division = BatchDivision(overrides.pass_sizes)
+        self._context = Context(
+            task, spec.seed, evaluation_batch=batch, evaluation_precision=precision, division=division
+        )
 
     def set_previous(self, files: Mapping[str, Tensors]) -> None:
         """Provide `Task.previous` for the methods other than `execute`, whose work items bring it along."""
@@ -68,7 +80,8 @@ class LocalTask:
             count_ranks(spec.resources.per_worker),
             spec.deterministic,
             spec.evaluation_precision,
-            compute=spec.compute,
+            compute=get_memory_overrides(spec).apply(spec.compute),
+            pass_sizes=dict(get_memory_overrides(spec).pass_sizes),
         )
         return isolate_user_code()(
             with_resident_outputs(route_to_gang(execute_by_role, make_gang_executor(training, values)), values)
@@ -94,6 +107,13 @@ class LocalTask:
     def parameters(self, arguments: Mapping[str, Any] | None = None) -> int:
         """Return the parameter count of the model with these arguments, by default the spec's."""
         return self._context.outline(arguments or self._spec.section.pick_example_model()).layout.parameters
+
+    @isolate_user_code()
+    def profile_memory(self, plan: DryRunPlan, gpu: torch.device | None = None) -> MemoryProfile:
+        """Measure the model and its passes without loading its weights."""
+        from ripieno.trainers.dry_run.memory_profile import profile_memory
+
+        return profile_memory(self._context if gpu is None else self._context.to(gpu), plan)
 
 
 def with_resident_outputs(execute: Execute, values: Values) -> Execute:
