@@ -6,6 +6,7 @@ job. The controller is already running, and its job is tracked in MLflow. Each h
 
 from __future__ import annotations
 
+import logging
 import os
 import secrets
 import subprocess
@@ -94,6 +95,7 @@ def _time_submission(folder: Path, url: str, environment: Mapping[str, str]) -> 
 
 def _measure_waiting(folder: Path, controller: psutil.Process, url: str, token: str, count: int) -> dict[str, float]:
     """Let one job take all CPUs, and queue further ones behind it."""
+    logging.getLogger("ray.dashboard.modules.dashboard_sdk").setLevel(logging.WARNING)  # a line for each job
     jobs = JobSubmissionClient(url, headers={"Authorization": f"Bearer {token}"})
     first = jobs.submit_job(entrypoint="sleep 9000", metadata={"cpus": str(len(os.sched_getaffinity(0)))})
     while jobs.get_job_status(first) == "PENDING":
