@@ -27,7 +27,7 @@ def find_demand(load: ClusterLoad) -> tuple[Demand, ...]:
     """Return what new nodes would have to hold: placement groups, then tasks and actors, then the requested size."""
     found = Counter[Demand]()
     free = [dict(node.available) for node in load.nodes]
-    missing: Sequence[Mapping[str, float]]
+    missing: Sequence[Amounts]
     for pending in filter(_suits_new_nodes, load.pending):
         if not pending.strategy:
             if missing := _list_unplaced([*pending.bundles] * min(pending.number, MAX_NUMBER), free):
