@@ -104,7 +104,7 @@ def _process_size(request, monkeypatch):
     """The PSS of a process with hundreds of GB takes longer to read than a leak takes to fill the node."""
     has_ended = Event()
     if request.param != "small":
-        monkeypatch.setattr(member_processes, "EXACT_BYTES", 0)
+        monkeypatch.setattr(member_processes, "EXACT_BYTES", -1)  # a dead process has 0
         monkeypatch.setattr(member_processes, "_shared_pages", type(member_processes._shared_pages)())
     if request.param == "too large to read":
         monkeypatch.setattr(member_processes, "_measure_process", lambda pid: has_ended.wait())
