@@ -1,4 +1,4 @@
-"""What a Ray cluster's programs use and wait for, as plain data. Amounts are by Ray's names, such as CPU."""
+"""A Ray cluster's resource usage and pending demand, as plain data. Resources have Ray's names, such as CPU."""
 
 from __future__ import annotations
 

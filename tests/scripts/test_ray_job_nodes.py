@@ -1,4 +1,4 @@
-"""What a node of a Ray job derives from its cluster's load, and the environment that it gives its Ray."""
+"""A Ray job's node derives the pending demand from its cluster's load, and builds its Ray's environment."""
 
 import subprocess
 

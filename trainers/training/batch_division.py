@@ -148,7 +148,9 @@ class BatchDivision:
                     raise
             if not item.may_repeat():
                 raise BatchDivided(item.notice, dict(item.sizes))
-            item.used, item.has_evaluated, item.is_stale = dict(used), has_evaluated, False
+            item.used = dict(used)
+            item.has_evaluated = has_evaluated
+            item.is_stale = False
             _free_memory()
 
     def repeat_evaluation(self, evaluate: Callable[[], T]) -> T:
@@ -169,7 +171,9 @@ class BatchDivision:
         """Take the sizes that another process has found for the running work item, which is then repeated."""
         if (item := self._item) is not None:
             kind = TRAINING if divided.sizes.get(TRAINING) != item.sizes.get(TRAINING) else EVALUATION
-            item.sizes, item.notices[kind], item.is_stale = dict(divided.sizes), divided.notice, True
+            item.sizes = dict(divided.sizes)
+            item.notices[kind] = divided.notice
+            item.is_stale = True
 
     def abandon(self) -> None:
         """Forget the running work item's divisions, because another process has found that no size fits."""

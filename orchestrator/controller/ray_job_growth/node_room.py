@@ -16,7 +16,7 @@ from ripieno.orchestrator.controller.usage_and_quotas import Limits
 
 
 class Room:
-    """What is left for a job in the node pools that match `selector`, if only the `holders` keep their places.
+    """The free capacity for a job in the node pools that match `selector`, if only the `holders` stay allocated.
 
     Args:
         is_local: The controller uses its own machine, where CPUs keep no run with GPUs waiting.

@@ -196,7 +196,8 @@ class _Routes:
 
     async def _follow_job(self, job: str, log: JobLogReader) -> AsyncIterator[str]:
         """Yield a job's output and why it waits, or "" now and then, until it has ended."""
-        why, shown, since_s = "", "", 0.0
+        why = shown = ""
+        since_s = 0.0
         while True:
             entry = None
             with suppress(QueueUnusable):

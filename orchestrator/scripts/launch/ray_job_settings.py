@@ -16,7 +16,7 @@ PROGRAM = (
 
 
 class HeadAccess(msgspec.Struct, frozen=True):
-    """What a node needs to join a job's cluster: the head's host:port, its token, and the job's own variables."""
+    """The head's host:port and token, and the job's variables, with which a node joins the job's cluster."""
 
     address: str
     token: str

@@ -1,4 +1,4 @@
-"""What the head of a Ray job tells the controller. It sends a record, which the job's engine stores in a file."""
+"""A Ray job's status and demand. Its head sends them to its engine, which stores them for the controller."""
 
 from __future__ import annotations
 

@@ -234,7 +234,9 @@ class Member:
     ) -> Metrics:
         leased, started_s = self._pass, perf_counter()
         slowdown = injected_slowdown.Slowdown(self._slow_factor, lambda: gradient.dropped)
-        meter, division, is_announced = BatchMeter(self._context), self._context.division, False
+        meter = BatchMeter(self._context)
+        division = self._context.division
+        is_announced = False
 
         def announce(metrics: Metrics) -> None:
             nonlocal is_announced
