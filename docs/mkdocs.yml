@@ -11,112 +11,122 @@ theme:
     - {media: "(prefers-color-scheme: light)", scheme: default, toggle: {icon: material/weather-night, name: Dark}}
     - {media: "(prefers-color-scheme: dark)", scheme: slate, toggle: {icon: material/weather-sunny, name: Light}}
 nav:
-  - Get started:
+  - Start:
       - index.md
       - installation.md
       - quickstart.md
-      - choosing.md
-      - tutorial-script.md
-      - tutorial-federated.md
-      - tutorial-search.md
-      - tutorial-operator.md
-  - Your own script:
-      - commands.md
-      - balance.md
-      - rebatch.md
-      - balanced-tasks.md
-      - own-loop.md
-      - frameworks.md
-      - script-evaluation.md
-      - resuming.md
-      - resume-recipes.md
-      - porting.md
-  - Concepts:
       - architecture.md
-      - quorums.md
-      - journal.md
-      - comparison.md
-      - glossary.md
-  - Training:
+      - choosing.md
+  - Train with backup workers:
       - train.md
+      - quorums.md
+      - balanced-tasks.md
+      - elastic.md
+      - multi-node.md
+      - gpus.md
+      - fsdp-deepspeed.md
+      - local-sgd.md
+      - compression.md
+  - Write a Task:
+      - porting.md
       - data.md
       - loss-and-metrics.md
       - optimizers.md
       - hooks.md
       - mixed-precision.md
       - checkpoints.md
-      - logging.md
       - fine-tuning.md
       - huggingface.md
-      - task-kinds.md
-      - elastic.md
-      - gpus.md
-      - fsdp-deepspeed.md
-      - local-sgd.md
-      - compression.md
-      - simulate.md
-  - Federated:
+  - Federate with FedLAW:
       - federate.md
+      - tutorial-federated.md
       - aggregation.md
-      - personalization.md
       - federated-experiments.md
+      - personalization.md
       - differential-privacy.md
       - cross-silo.md
       - site-protection.md
       - federated-lora.md
       - flower.md
-  - Search:
+  - Search with AutoHAS:
       - search.md
-      - objectives.md
-      - optuna.md
-      - tune.md
-      - command-search.md
+      - autohas.md
+      - tutorial-search.md
+      - search-methods.md
       - search-results.md
       - search-steering.md
-      - search-methods.md
-      - autohas.md
-  - Merging and model compression:
+      - objectives.md
+      - command-search.md
+      - tune.md
+      - optuna.md
+  - Merge:
       - merge.md
-      - merge-methods.md
       - ensembles.md
+      - merge-methods.md
       - merge-searches.md
       - merge-large-models.md
-      - compress.md
       - predict.md
       - model-description.md
-  - Clusters:
-      - multi-node.md
+      - compress.md
+  - Keep your script:
+      - scripts.md
+      - tutorial-script.md
+      - commands.md
+      - resuming.md
+      - resume-recipes.md
+      - balance.md
+      - rebatch.md
+      - own-loop.md
+      - frameworks.md
+  - Controller:
       - controller.md
-      - parallel-runs.md
-      - script-runs.md
-      - run-location.md
-      - remote.md
-      - environment.md
-      - scheduling.md
-      - administration.md
-      - nodes.md
-      - memory.md
+      - tutorial-operator.md
       - ray-jobs.md
+      - scheduling.md
+      - parallel-runs.md
+      - nodes.md
+      - remote.md
+      - administration.md
       - autoscaling.md
-      - run-code.md
-      - storage.md
-      - fault-tolerance.md
       - security.md
+  - MLflow and stored runs:
       - mlflow.md
       - mlflow-record.md
+      - logging.md
       - web-ui.md
-      - troubleshooting.md
+      - journal.md
+      - run-code.md
+      - storage.md
   - Reference:
       - spec.md
       - cli.md
       - api.md
+      - glossary.md
+      - troubleshooting.md
+      - reference/training.md
+      - reference/tasks.md
+      - task-kinds.md
+      - reference/federation.md
+      - reference/searches.md
+      - reference/models.md
+      - reference/own-scripts.md
+      - script-evaluation.md
+      - unbalanced-loops.md
+      - script-runs.md
+      - reference/cluster.md
+      - run-location.md
+      - environment.md
+      - memory.md
+      - fault-tolerance.md
+      - time-limits.md
+      - reference/tracking.md
+      - metrics.md
+      - reproducibility.md
+      - simulate.md
       - extending.md
       - plugin-api.md
-      - metrics.md
-      - time-limits.md
-      - reproducibility.md
-      - unbalanced-loops.md
       - examples.md
+      - comparison.md
       - techniques.md
       - upgrading.md
   - Benchmarks:
