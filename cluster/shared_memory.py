@@ -95,6 +95,12 @@ class Draft:
             self._unlink()
 
 
+def can_read_spilled(folder: Path) -> bool:
+    """Return whether this process sees where a shared folder's values are moved. One in a container may not."""
+    link = folder / _DISK
+    return not link.is_symlink() or link.readlink().parent.is_dir()
+
+
 class SharedFolder:
     """A folder of values, shared by one user's processes on one host. Safe across threads and processes.
 

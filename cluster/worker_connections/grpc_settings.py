@@ -6,6 +6,7 @@ from pathlib import Path
 
 import grpc
 
+from ripieno.cluster.shared_memory import can_read_spilled
 from ripieno.cluster.worker_connections.addresses_and_credentials import SessionCredentials
 
 PROTOCOL = 2
@@ -39,11 +40,11 @@ def make_host_token(secret: str) -> bytes:
 
 
 def read_host_token(endpoint: SessionCredentials) -> bytes:
-    """Return the host token, or b"" if the engine's shared folder is inaccessible, stale or another user's."""
+    """Return the host token, or b"" if the engine's shared folder is partly hidden, stale or another user's."""
     folder, token = Path(endpoint.folder), make_host_token(endpoint.secret)
     try:
-        owned = folder.stat().st_uid == os.geteuid()
-        return token if owned and (folder / TOKEN_FILE).read_bytes() == token else b""
+        is_usable = folder.stat().st_uid == os.geteuid() and can_read_spilled(folder)
+        return token if is_usable and (folder / TOKEN_FILE).read_bytes() == token else b""
     except OSError:
         return b""
 

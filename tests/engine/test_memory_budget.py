@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from secrets import token_hex
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -14,6 +15,7 @@ from structlog.testing import capture_logs
 import ripieno
 from ripieno.cluster import shared_memory
 from ripieno.cluster.shared_memory import SharedFolder, ValueConflict
+from ripieno.cluster.worker_connections.grpc_settings import TOKEN_FILE, make_host_token, read_host_token
 from ripieno.orchestrator.engine.storage.run_folder import SHM_ROOT, get_shared_memory_path
 from ripieno.orchestrator.engine.tensor_store import memory_budget
 from ripieno.orchestrator.runs.lifecycle import run_storage_handles
@@ -152,3 +154,14 @@ def test_a_value_can_be_read_while_it_moves(tmp_path):
                 reading = thread.submit(read_until_moved, name, content)
                 folder.spill(name)
                 assert reading.result()
+
+
+def test_a_worker_that_cannot_see_the_moved_values_does_not_share_the_memory(tmp_path):
+    endpoint = SimpleNamespace(folder=str(tmp_path / "shared"), secret=b"secret")
+    (run := tmp_path / "run").mkdir()
+    with closing(SharedFolder(tmp_path / "shared", create=True)) as folder:
+        (folder.path / TOKEN_FILE).write_bytes(make_host_token(endpoint.secret))
+        folder.use_disk(run / ".spilled")
+        assert read_host_token(endpoint)
+        run.rmdir()  # as in a container without the state folder
+        assert not read_host_token(endpoint)

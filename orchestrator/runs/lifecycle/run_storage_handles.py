@@ -127,8 +127,6 @@ def _make_budget(spec: Spec, files: RunFolder, shared: SharedFolder) -> MemoryBu
     """Return None if the run's values follow its workers anyway, or if moving them would not do."""
     if spec.train or spec.command or spec.of_files or shared.path.stat().st_dev == files.path.stat().st_dev:
         return None
-    if spec.environment.image:  # its workers may share the memory without seeing the run's folder
-        return None
     shared.use_disk(files.spilled)
     # All updates of a round are read soon, so small ones are not worth moving.
     return MemoryBudget(shared, None if spec.federate and not spec.search else spec.section.max_worker_count)
