@@ -17,6 +17,7 @@ from pathlib import Path
 
 from ripieno.cluster.forkserver.protocol import STREAMS
 from ripieno.cluster.forkserver.server import serve
+from ripieno.cluster.node_memory.process_tags import drop_tag
 
 ARGUMENT_FIELDS = slice(45, 47)
 """arg_start and arg_end among the fields of /proc/self/stat that follow the process's name."""
@@ -27,6 +28,7 @@ def run_daemon(listener: int, folder: str, modules: Sequence[str]) -> None:
     if os.fork():
         os._exit(0)
     os.setsid()
+    drop_tag()
     signal.signal(signal.SIGTERM, partial(_terminate, os.getpid(), folder))
     gc.disable()  # collections take a fifth of the import time, and free almost nothing
     for module in modules:

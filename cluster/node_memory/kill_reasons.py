@@ -36,12 +36,12 @@ class MemoryKill(NamedTuple):
     workers: int
     hosts: int
 
-    def describe(self) -> str:
-        """Describe the kill as a predicate that starts with OUT_OF_MEMORY."""
+    def describe(self, advice: str = "") -> str:
+        """Describe the kill as a predicate that starts with OUT_OF_MEMORY. The default advice is for a worker."""
         reserved = f"{self.reserved_mb / 1000:g} GB" if self.reserved_mb else "none"
         return (
             f"{OUT_OF_MEMORY}: it used {self.used_mb / 1000:.2f} GB with {reserved} reserved, and was ended because "
-            f"its node ran short. {self._advise()}"
+            f"its node ran short. {advice or self._advise()}"
         )
 
     def _advise(self) -> str:

@@ -44,6 +44,12 @@ def adopt_tag() -> None:
         resource.setrlimit(RLIMIT_LOCKS, (int(os.environ.get(TAG_VARIABLE, hard)), hard))
 
 
+def drop_tag() -> None:
+    """Take this process out of the member that started it, so that it outlives that member."""
+    os.environ.pop(TAG_VARIABLE, None)
+    adopt_tag()
+
+
 def mark_supervisor(pid: int) -> None:
     """Mark a supervisor that has started its command, if this process belongs to a member."""
     with suppress(OSError, ValueError, KeyError):

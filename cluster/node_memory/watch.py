@@ -53,6 +53,7 @@ class Watched:
 
     Attributes:
         report: Gets the reason if the whole member is ended.
+        advice: The end of that reason, unless the member is a worker or an aggregator.
         trial_kills: The notices from which the member learns why a trial has ended.
     """
 
@@ -61,6 +62,7 @@ class Watched:
     account: str
     reserved_bytes: int
     report: Callable[[str], None]
+    advice: str = ""
     hosts: int = 1
     is_aggregator: bool = False
     has_trials: bool = False
@@ -269,7 +271,7 @@ class MemoryWatch:
     def _report_end(self, member: Watched, pids: set[int], kill: MemoryKill) -> None:
         """Report the reason. The main process keeps its connection until the engine kills it, or Ray is about to."""
         del self._members[member.tag]
-        member.report(kill.describe())
+        member.report(kill.describe(member.advice))
         processes.send_signal(pids - {member.pid}, signal.SIGKILL)
         is_small = 2 * processes.measure_bytes([member.pid]) < kill.used_mb * MB
 

@@ -21,8 +21,10 @@ from ripieno.cluster.forkserver import ChildEnded, ForkServer, ForkServerUnavail
 from ripieno.cluster.launchers import RayJobs
 from ripieno.cluster.launchers.node_grant import GRANT_VARIABLE, Grant, encode_grant
 from ripieno.cluster.launchers.ray_reservations_and_actors import OWNER_VARIABLE
+from ripieno.cluster.node_memory.process_tags import TAG_VARIABLE, make_tag
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE, SUBMITTED_VARIABLE
 from ripieno.orchestrator.controller.database import QueueUnusable
+from ripieno.orchestrator.controller.engine_memory import ENGINE_MEMORY, RESERVED_BYTES
 from ripieno.orchestrator.controller.node_pools import make_label_selector, parse_host_labels
 from ripieno.orchestrator.controller.run_accounting import build_usage_tags
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
@@ -91,8 +93,6 @@ _STACK_DUMP = re.compile(
 """A line of a stack dump by faulthandler, Ray, Abseil or c10."""
 
 STOP_REASON = "the controller is restarting"
-MEMORY_BYTES = 1 << 30
-"""Memory reserved per engine, which makes Ray spread them."""
 
 RAY_JOB_PID = 1
 """Placeholder pid. The job is identified by the run's name and start time."""
@@ -193,7 +193,7 @@ class LocalEngines:
                     json.dumps(words),
                     name="ripieno engine",
                     path=environment["PYTHONPATH"].split(os.pathsep),
-                    environment={**environment, NAME_VARIABLE: self._fork_server.name},
+                    environment={**environment, NAME_VARIABLE: self._fork_server.name, TAG_VARIABLE: str(make_tag())},
                     folder=locate_code(self._folder, entry).cwd,
                     streams=(devnull.fileno(), output.fileno(), output.fileno()),
                     outlives=True,
@@ -241,7 +241,10 @@ class LocalEngines:
             save_start_report(file, StartReport(started_s=entry.since_s))
 
     def alive(self, entry: Entry) -> bool:
-        return find_local_engine(entry) is not None or is_held_elsewhere(_get_run_folder(entry))
+        if (found := find_local_engine(entry)) is None:
+            return is_held_elsewhere(_get_run_folder(entry))
+        ENGINE_MEMORY.add(found, get_refusal_path(self._folder, entry.run))  # also one that an earlier leader started
+        return True
 
     def stop(self, entry: Entry) -> None:
         if (found := find_local_engine(entry)) is not None:
@@ -289,7 +292,7 @@ def get_spec_path(folder: Path, run: str) -> Path:
 
 
 def get_refusal_path(folder: Path, run: str) -> Path:
-    """Return the path of the file in which an engine explains why it rejected its run."""
+    """Return the path of the file that says why an engine rejected its run, or was ended for lack of memory."""
     return folder / "engines" / f"{run}.refusal"
 
 
@@ -398,7 +401,7 @@ class RayJobEngines(LocalEngines):
             shlex.quote(str(get_log_path(self._folder, entry.run))),
         )
         script = f"cd {shlex.quote(locate_code(self._folder, entry).cwd)} && exec {command} >>{log} 2>&1"
-        self._jobs.submit(_make_job_id(entry.run, entry.since_s), script, environment, MEMORY_BYTES)
+        self._jobs.submit(_make_job_id(entry.run, entry.since_s), script, environment, RESERVED_BYTES)
         return Process(RAY_JOB_PID, entry.since_s)
 
     def alive(self, entry: Entry) -> bool:

@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 import ripieno
+from ripieno.orchestrator.runs.client.credentials_file import FILE
 from tests.support import short_node
 from tests.support.forked_command import Command
 from tests.support.short_node import LEAK_BYTES, count_leaks, is_alive, list_leaks
@@ -68,6 +69,17 @@ class Leaking(Task):
         if calls > 25 and open("/proc/self/comm").read() == "worker-0\\n" and not list_leaks():
             leak()
         return super().loss(model, batch)
+"""
+CALLBACK = """
+from ripieno import Callback
+from short_node import leak, list_leaks
+
+
+class Leaking(Callback):
+    def on_evaluation(self, *_):
+        if not list_leaks():
+            self.beyond_the_reservation = b"x" * 2**30
+            leak()
 """
 
 
@@ -189,6 +201,37 @@ def leak_beside_neighbours():
 @pytest.mark.soak
 def test_a_leaking_command_uses_up_its_retries_and_its_neighbours_go_on(tmp_path):
     run_scenario(tmp_path, leak_beside_neighbours)
+
+
+def leak_in_an_engine():
+    from tests.support.controller_deployment import eventually
+
+    Path("leaking_callback.py").write_text(CALLBACK)
+    common = {**COMMON, "resources": {"per_worker": {"cpu": 0.25}}}
+    quiet = ["sh", "-c", "echo started >> starts; while [ ! -e finish ]; do sleep 0.1; done"]
+    leaking = {"task": "leaking_task:Leaking", "train": {"workers": 1, "epochs": 1, "batch_size": 100}}
+    # The tests' fork server would start the controller outside this container.
+    with subprocess.Popen([sys.executable, "-m", "ripieno", "controller", "--local", "--stop-engines"]) as controller:
+        try:
+            eventually(Path("runs", "controller", FILE).exists)
+            client = ripieno.Client()
+            client.submit({"command": quiet, **common}, name="quiet")
+            eventually(Path("starts").exists)
+            with count_leaks(GROUP):
+                client.submit({**leaking, "callbacks": ["leaking_callback:Leaking"], **common}, name="leaking")
+                eventually(lambda: client.run("leaking").status == "failed")
+            assert "main process ran out of memory" in client.run("leaking").why
+            assert [is_alive(pid) for pid in list_leaks()] == [False]
+            client.resume("leaking")
+            Path("finish").touch()
+            assert [client.wait(run).status for run in ("leaking", "quiet")] == ["done", "done"]
+            assert Path("starts").read_text() == "started\n"
+        finally:
+            controller.terminate()
+
+
+def test_a_leaking_engine_ends_alone_and_its_run_resumes(tmp_path):
+    run_scenario(tmp_path, leak_in_an_engine)
 
 
 def fill_from_outside():
