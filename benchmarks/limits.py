@@ -213,6 +213,12 @@ GOALS = (
       for where in ("GPU", "GPU and host")),
     *(Check("peak_memory", f"A worker's peak on its {where}, over that of plain transformers with peft",
             select(f"{where}, over plain", process="worker"), "≤", 1.15) for where in ("GPU", "GPU and host")),
+    Check("peak_memory", "The engine's peak memory at ten times the trials, clients or sources, over the usual",
+          select("growth"), "≤", 1.2),
+    Check("peak_memory", "The engine's peak in a search, a merge and a federation of DistilBERT, GiB",
+          select("engine, GiB"), "≤", 4),
+    Check("peak_memory", "The error of `--check`'s estimate of the engine's tensors, %",
+          select("error of the estimate, %"), "≤", 20),
     # Federated learning
     Check("federated_simulation", "Clients/s with the MLP, over pfl-research's",
           divide("clients/s", "system", "ripieno", "pfl-research", {"model": "mlp"}), "≥", 1.25),
@@ -282,10 +288,6 @@ GOALS = (
             subtract("accuracy %", "method", "ensemble", baseline, {"case": "trials"}), "≥", 0.5)
       for baseline, text in (("best trial", "the best trial"), ("one long fine-tune", "one long fine-tune"))),
     # Scheduling and scale
-    Check("fine_tuning_memory", "The engine's peak memory at ten times the trials, clients or sources, over the usual",
-          select("growth"), "≤", 1.2),
-    Check("fine_tuning_memory", "The engine's peak in a search, a merge and a federation of DistilBERT, GiB",
-          select("engine, GiB"), "≤", 4),
     Check("scheduler", "The default policy if 10 % of the jobs resume: mean completion time over fair share's",
           select(COMPLETION, {"resuming, %": 10}), "≤", 1),
     Check("scheduler", "The same if all jobs resume", select(COMPLETION, {"resuming, %": 100}), "≤", 0.65),

@@ -379,13 +379,14 @@ TABLES: Mapping[str, Callable[[], str]] = {
         where=lambda row: row["ripieno, MB"] + row["plain, MB"] > 0,
     ),
     "engine_memory": Table(
-        "fine_tuning_memory --part engine", "fine_tuning_memory_engine",
+        "peak_memory --part engine", "peak_memory_engine",
         {"Verb": "verb", "Usual count": "usual count", "Copies": "copies", "Of those shared": "of those shared",
+         "`--check`": "estimated copies",
          "Copies at ten times the count": "copies at ten times", "Of those shared ": "shared at ten times"},
     ),
     "engine_memory_distilbert": Table(
-        "fine_tuning_memory --part distilbert", "fine_tuning_memory_distilbert",
-        {"Run": "run", "Engine, GiB": "engine, GiB", "Of that shared": "of that shared"},
+        "peak_memory --part distilbert", "peak_memory_distilbert",
+        {"Run": "run", "Engine, GiB": "engine, GiB", "Of that shared": "of that shared", "`--check`": "estimate, GiB"},
     ),
     "peak_memory_workers": Table(
         "peak_memory", "peak_memory",

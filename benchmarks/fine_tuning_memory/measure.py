@@ -9,21 +9,15 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
-from benchmarks.fine_tuning_memory.engine import measure_distilbert, measure_engine
 from benchmarks.fine_tuning_memory.memory_sampler import sample_memory
 from benchmarks.fine_tuning_memory.plain_loop import BATCH, CHECKPOINT, LEARNING_RATE, MAX_LENGTH
 from benchmarks.harness import Report
 from ripieno.orchestrator.engine.storage.run_folder import get_shared_memory_path
 
 PACKAGE = "benchmarks.fine_tuning_memory"
-PARTS = {"engine": measure_engine, "distilbert": measure_distilbert}
 
 
-def measure(*, quick: bool, part: str = "") -> Report:
-    if part:
-        if part not in PARTS:
-            raise SystemExit(f"--part is {part!r}, but must be one of {', '.join(PARTS)}")
-        return PARTS[part]()
+def measure(*, quick: bool) -> Report:
     steps, trials = (20, 1) if quick else (80, 3)
     settings = {"model": CHECKPOINT, "batch_size": BATCH, "tokens": MAX_LENGTH, "steps": steps, "trials": trials}
     report = Report("fine_tuning_memory", {"quick": quick, **settings})

@@ -10,11 +10,18 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from benchmarks.harness import Report
+from benchmarks.peak_memory.engine import measure_distilbert, measure_engine
 from tests.support.standin import make_environment
 
+PARTS = {"engine": measure_engine, "distilbert": measure_distilbert}
 
-def measure(*, quick: bool) -> Report:
+
+def measure(*, quick: bool, part: str = "") -> Report:
     """The workers' side runs in a process of its own, which has a stand-in GPU."""
+    if part:
+        if part not in PARTS:
+            raise SystemExit(f"--part is {part!r}, but must be one of {', '.join(PARTS)}")
+        return PARTS[part]()
     with TemporaryDirectory() as folder:
         environment = {**os.environ, **make_environment(), "HF_HUB_OFFLINE": "1"}
         command = [sys.executable, "-m", "benchmarks.peak_memory.workers"]

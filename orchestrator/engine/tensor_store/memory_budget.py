@@ -20,7 +20,17 @@ MAX_SHARE = 0.25
 VALUES_PER_WORKER = 2
 """A paused trial has weights and optimizer state."""
 
+KEPT_SHARE = 0.75
+"""The part of the budget that stays in memory once it was exceeded."""
+
 _log = structlog.get_logger()
+
+
+def find_limit_bytes(workers: int | None, largest_bytes: int, most_bytes: int = MAX_BYTES) -> int:
+    """Return the budget for values of up to `largest_bytes`. See `MemoryBudget` for `workers`."""
+    if workers is None:
+        return most_bytes
+    return min(most_bytes, max(MIN_BYTES, VALUES_PER_WORKER * workers * largest_bytes))
 
 
 class MemoryBudget:
@@ -40,9 +50,7 @@ class MemoryBudget:
 
     @property
     def limit_bytes(self) -> int:
-        if self._workers is None:
-            return self._most_bytes
-        return min(self._most_bytes, max(MIN_BYTES, VALUES_PER_WORKER * self._workers * self._largest_bytes))
+        return find_limit_bytes(self._workers, self._largest_bytes, self._most_bytes)
 
     @property
     def is_exceeded(self) -> bool:
@@ -70,7 +78,7 @@ class MemoryBudget:
         """
         with self._lock:
             movable = [ref for ref in self._sizes if ref not in staying] if self.is_exceeded else []
-            excess_bytes = sum(map(self._sizes.__getitem__, movable)) - self.limit_bytes * 3 // 4
+            excess_bytes = sum(map(self._sizes.__getitem__, movable)) - int(KEPT_SHARE * self.limit_bytes)
             if excess_bytes > 0:
                 self._folder.trim()
             for ref in movable:

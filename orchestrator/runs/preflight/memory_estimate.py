@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from math import ceil, inf
 from typing import TYPE_CHECKING, NamedTuple
 
+from ripieno.orchestrator.engine.tensor_store.memory_budget import KEPT_SHARE, find_limit_bytes
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.gradient_exchange_selection import choose_exchange
 from ripieno.orchestrator.spec.memory_overrides import get_training_loop
@@ -136,9 +137,26 @@ def _list_phases(spec: Spec, profile: MemoryProfile, batch_size: int) -> list[_P
 def _describe_engine(spec: Spec, profile: MemoryProfile) -> str:
     """Describe the engine's peak. An all-reduce keeps the gradients on its workers, but sends snapshots."""
     copy_bytes, state_bytes = profile.trained_bytes, profile.optimizer_bytes
-    held_bytes = ENGINE_COPIES * copy_bytes + state_bytes
+    held_bytes, workers = ENGINE_COPIES * copy_bytes, spec.section.max_worker_count
     if spec.train is not None and choose_exchange(spec).path == "collective":
-        snapshot = describe_bytes(held_bytes + copy_bytes + state_bytes)
-        return f"about {describe_bytes(held_bytes)} of tensors, and {snapshot} during a snapshot"
-    result_bytes = copy_bytes + state_bytes * (spec.search is not None)
-    return f"about {describe_bytes(held_bytes + spec.section.max_worker_count * result_bytes)} of tensors"
+        snapshot = describe_bytes(held_bytes + copy_bytes + 2 * state_bytes)
+        return f"about {describe_bytes(held_bytes + state_bytes)} of tensors, and {snapshot} during a snapshot"
+    if spec.train is not None:  # a snapshot has the optimizer's state beside its previous version
+        held_bytes += 2 * state_bytes + workers * copy_bytes
+    elif spec.search is not None:
+        trial_bytes = copy_bytes + state_bytes
+        paused_bytes = _count_budgeted_bytes(workers, max(copy_bytes, state_bytes), spec.search.trials)
+        continued_bytes = trial_bytes if trial_bytes <= paused_bytes else 0  # otherwise it is read from the disk
+        held_bytes += paused_bytes + workers * (trial_bytes + continued_bytes)
+    elif spec.federate is not None:
+        clients = spec.federate.clients if isinstance(spec.federate.clients, int) else inf
+        held_bytes += workers * copy_bytes + _count_budgeted_bytes(None, copy_bytes, clients)
+    else:
+        held_bytes += workers * copy_bytes + _count_budgeted_bytes(workers, copy_bytes) * (spec.merge is not None)
+    return f"about {describe_bytes(held_bytes)} of tensors"
+
+
+def _count_budgeted_bytes(workers: int | None, value_bytes: int, values: float = inf) -> int:
+    """Return the bytes that stay in the engine's `MemoryBudget`, if no worker is using this many values."""
+    fitting = KEPT_SHARE * find_limit_bytes(workers, value_bytes) // max(1, value_bytes)
+    return int(min(fitting, values)) * value_bytes

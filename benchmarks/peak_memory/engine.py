@@ -17,12 +17,13 @@ from typing import Any
 
 import psutil
 
-from benchmarks.fine_tuning_memory import engine_tasks
 from benchmarks.harness import Report
+from benchmarks.peak_memory import engine_tasks
 from ripieno.orchestrator.engine.storage.run_folder import SHARED_ROOT_VARIABLE, SHM_ROOT
 
 INTERVAL_S = 0.1
 WORKERS = 2
+UNITS = {"MB": 1e6, "GB": 1e9}
 ADAMW = {"name": "adamw", "lr": 1e-4}
 SEARCH = {"space": {"optimizer.lr": {"log": [1e-5, 1e-3]}}, "optimizer": ADAMW, "epochs": 3}
 VERBS: Mapping[str, tuple[str, int, Callable[[int], dict[str, Any]]]] = {
@@ -43,13 +44,13 @@ DISTILBERT_RUNS: Mapping[str, tuple[str, dict[str, Any]]] = {
 
 def measure_engine() -> Report:
     """Return a row for each verb, with an MLP."""
-    report = Report("fine_tuning_memory", {"model, MB": engine_tasks.MLP_BYTES / 1e6, "workers": WORKERS})
+    report = Report("peak_memory", {"model, MB": engine_tasks.MLP_BYTES / 1e6, "workers": WORKERS})
     for verb, (counted, usual, describe) in VERBS.items():
         peaks = []
         for count in (usual, 10 * usual):
             with TemporaryDirectory() as folder:
                 peaks.append(_measure_run(Path(folder), "Mlp", {verb: describe(count)}))
-        (few, few_shared), (many, many_shared) = peaks
+        (few, few_shared, estimate), (many, many_shared, _) = peaks
         report.rows.append(
             {
                 "verb": verb,
@@ -59,6 +60,8 @@ def measure_engine() -> Report:
                 "copies at ten times": many / engine_tasks.MLP_BYTES,
                 "shared at ten times": many_shared / engine_tasks.MLP_BYTES,
                 "growth": many / few,
+                "estimated copies": estimate / engine_tasks.MLP_BYTES,
+                "error of the estimate, %": 100 * abs(estimate / few_shared - 1),
             }
         )
     return report
@@ -66,21 +69,30 @@ def measure_engine() -> Report:
 
 def measure_distilbert() -> Report:
     """Return a row for each run with DistilBERT. Needs the Hub and 30 GB of disk."""
-    report = Report("fine_tuning_memory", {"model": engine_tasks.DISTILBERT, "workers": WORKERS})
+    report = Report("peak_memory", {"model": engine_tasks.DISTILBERT, "workers": WORKERS})
     with TemporaryDirectory() as folder:
         for run, (task, sections) in DISTILBERT_RUNS.items():
-            total, shared = _measure_run(Path(folder), task, sections)
-            report.rows.append({"run": run, "engine, GiB": total / 2**30, "of that shared": shared / 2**30})
+            total, shared, estimate = _measure_run(Path(folder), task, sections)
+            report.rows.append(
+                {
+                    "run": run,
+                    "engine, GiB": total / 2**30,
+                    "of that shared": shared / 2**30,
+                    "estimate, GiB": estimate / 2**30,
+                    "error of the estimate, %": 100 * abs(estimate / shared - 1),
+                }
+            )
     return report
 
 
-def _measure_run(project: Path, task: str, sections: Mapping[str, dict[str, Any]]) -> tuple[int, int]:
-    """Return the peak of the engine's anonymous and shared memory together, and that of the latter."""
+def _measure_run(project: Path, task: str, sections: Mapping[str, dict[str, Any]]) -> tuple[int, int, float]:
+    """Return the peak of the engine's anonymous and shared memory together, that of the latter, and its estimate."""
     ((verb, section),) = sections.items()
     spec = {"task": f"engine_tasks:{task}", verb: {"workers": WORKERS, **section}, "tracking": {"enabled": False}}
     (project / "spec.json").write_text(json.dumps(spec))
     shutil.copy(engine_tasks.__file__, project)
     command = [sys.executable, "-m", "ripieno", "run", "spec.json", "--name", verb]
+    estimate_bytes = _read_estimate_bytes(subprocess.check_output([*command, "--check", "--json"], cwd=project))
     peak_bytes = peak_shared_bytes = 0
     with (
         TemporaryDirectory(dir=SHM_ROOT) as shared,
@@ -94,7 +106,12 @@ def _measure_run(project: Path, task: str, sections: Mapping[str, dict[str, Any]
             time.sleep(INTERVAL_S)
     if engine.returncode:
         raise subprocess.CalledProcessError(engine.returncode, command)
-    return peak_bytes, peak_shared_bytes
+    return peak_bytes, peak_shared_bytes, estimate_bytes
+
+
+def _read_estimate_bytes(output: bytes) -> float:
+    text = dict(json.loads(output.splitlines()[-1])["rows"])["engine memory"]
+    return max(float(amount) * UNITS[unit] for amount, unit in re.findall(r"([\d.]+) (MB|GB)", text))
 
 
 def _measure_shared_bytes(folder: str) -> int:
