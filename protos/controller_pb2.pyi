@@ -354,6 +354,14 @@ class ChangeRunRequest(_message.Message):
     priority: int
     def __init__(self, run: _Optional[str] = ..., wish: _Optional[str] = ..., priority: _Optional[int] = ...) -> None: ...
 
+class OverrideRequest(_message.Message):
+    __slots__ = ("run", "overrides")
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    OVERRIDES_FIELD_NUMBER: _ClassVar[int]
+    run: str
+    overrides: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, run: _Optional[str] = ..., overrides: _Optional[_Iterable[str]] = ...) -> None: ...
+
 class ReadLogRequest(_message.Message):
     __slots__ = ("run", "offset", "last")
     RUN_FIELD_NUMBER: _ClassVar[int]

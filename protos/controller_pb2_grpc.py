@@ -36,6 +36,11 @@ class ControllerStub:
                 request_serializer=ripieno_dot_protos_dot_controller__pb2.ChangeRunRequest.SerializeToString,
                 response_deserializer=ripieno_dot_protos_dot_controller__pb2.RunInfo.FromString,
                 _registered_method=True)
+        self.Override = channel.unary_unary(
+                '/ripieno.v1.Controller/Override',
+                request_serializer=ripieno_dot_protos_dot_controller__pb2.OverrideRequest.SerializeToString,
+                response_deserializer=ripieno_dot_protos_dot_controller__pb2.RunInfo.FromString,
+                _registered_method=True)
         self.Read = channel.unary_unary(
                 '/ripieno.v1.Controller/Read',
                 request_serializer=ripieno_dot_protos_dot_controller__pb2.ReadLogRequest.SerializeToString,
@@ -155,6 +160,12 @@ class ControllerServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Change(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Override(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -295,6 +306,11 @@ def add_ControllerServicer_to_server(servicer, server):
             'Change': grpc.unary_unary_rpc_method_handler(
                     servicer.Change,
                     request_deserializer=ripieno_dot_protos_dot_controller__pb2.ChangeRunRequest.FromString,
+                    response_serializer=ripieno_dot_protos_dot_controller__pb2.RunInfo.SerializeToString,
+            ),
+            'Override': grpc.unary_unary_rpc_method_handler(
+                    servicer.Override,
+                    request_deserializer=ripieno_dot_protos_dot_controller__pb2.OverrideRequest.FromString,
                     response_serializer=ripieno_dot_protos_dot_controller__pb2.RunInfo.SerializeToString,
             ),
             'Read': grpc.unary_unary_rpc_method_handler(
@@ -500,6 +516,33 @@ class Controller:
             target,
             '/ripieno.v1.Controller/Change',
             ripieno_dot_protos_dot_controller__pb2.ChangeRunRequest.SerializeToString,
+            ripieno_dot_protos_dot_controller__pb2.RunInfo.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Override(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ripieno.v1.Controller/Override',
+            ripieno_dot_protos_dot_controller__pb2.OverrideRequest.SerializeToString,
             ripieno_dot_protos_dot_controller__pb2.RunInfo.FromString,
             options,
             channel_credentials,

@@ -304,10 +304,11 @@ def _start_or_resume(
     from ripieno.orchestrator.runs.lifecycle.existing_run_detection import find_existing_run
 
     if resume and name is not None and (folder := find_existing_run(spec, name, location.open_keys)) is not None:
+        from ripieno.orchestrator.runs.preflight.resume_overrides import adopt_changes
         from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 
         before = read_run(folder)
-        updated = before.spec.model_copy(update={"resources": spec.resources, "environment": spec.environment})
+        updated = adopt_changes(before.spec, spec).model_copy(update={"environment": spec.environment})
         return _resume_run(before._replace(spec=updated), prestart, show)
     from ripieno.orchestrator.cli.foreground_run import run_in_foreground
     from ripieno.orchestrator.runs.lifecycle.start_and_resume import launch_run

@@ -100,7 +100,7 @@ def access(
         print(msgspec.json.encode(granted).decode())
 
 
-def resume_via_controller(run: str, state: Path, resources: Sequence[str] = ()) -> bool:
+def resume_via_controller(run: str, state: Path, overrides: Sequence[str] = ()) -> bool:
     """Ask the controller to resume the run. Return False if the controller is not responsible for it."""
     from ripieno.orchestrator.runs.client.credentials_file import is_remote
 
@@ -110,14 +110,9 @@ def resume_via_controller(run: str, state: Path, resources: Sequence[str] = ()) 
         if is_remote(state):
             print(f"{run} is {known.status}, so there is nothing to resume")
         return is_remote(state)
-    if resources:
-        raise typer.BadParameter(
-            f"--set cannot change the resources of {run} while the controller manages it. "
-            "Resume it without --set, or submit a new run."
-        )
     from ripieno.orchestrator.runs.client.controller_client import Client
 
-    Client(state).resume(run)
+    Client(state).resume(run, overrides=overrides)
     print(f"{run} is queued and will resume when resources are free")
     if is_remote(state):
         print(

@@ -24,24 +24,36 @@ from ripieno.orchestrator.controller.admission_control import (
     require_shared_storage,
 )
 from ripieno.orchestrator.controller.auth import Caller, Role
+from ripieno.orchestrator.controller.node_pools import get_resource_kind
 from ripieno.orchestrator.controller.parent_resolution import find_parents, resolve_references, sort_parents_first
 from ripieno.orchestrator.controller.ray_job_size import complete_ray_job
 from ripieno.orchestrator.controller.resource_request import RunResources, compute_run_resources
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, GuardedService, require_role
 from ripieno.orchestrator.controller.run_descriptions import RunDescriber
 from ripieno.orchestrator.controller.run_queue import Entry, is_same_spec
-from ripieno.orchestrator.controller.run_submission import Submission, lock_names, plan_changes, read_project, submit
+from ripieno.orchestrator.controller.run_submission import (
+    Submission,
+    lock_name,
+    lock_names,
+    plan_changes,
+    read_project,
+    submit,
+)
 from ripieno.orchestrator.controller.uploaded_code_store import Packages
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.runs.client.errors import Refused
 from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES
+from ripieno.orchestrator.runs.preflight.resume_overrides import apply_resume_overrides
 from ripieno.orchestrator.runtime.environment.secrets import read_secrets
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.stored_spec_loading import upgrade
 from ripieno.protos import controller_pb2 as pb
 
 MAX_RUNS = 200
 """Runs in one submission, during which other submissions may have to wait."""
+
+MAX_OVERRIDE_CHARS = 10_000
 
 
 class SubmissionService(GuardedService):
@@ -64,6 +76,29 @@ class SubmissionService(GuardedService):
         for entry in entries:
             self.users.audit_action(caller.user, "submit", entry.run)
         return pb.ListRunsResponse(runs=map(self._describer.describe, entries))
+
+    @require_role(Role.SUBMIT)
+    def Override(self, request: pb.OverrideRequest, caller: Caller) -> pb.RunInfo:
+        if sum(map(len, request.overrides)) > MAX_OVERRIDE_CHARS:
+            raise Refused(f"the overrides have more than {MAX_OVERRIDE_CHARS:,} characters; submit a new run instead")
+        with lock_name(request.run):
+            entry = self._get_entry(request.run)
+            self._require_owner(entry, caller)
+            require_own_engine(entry)
+            if not entry.is_idle:
+                raise Refused(
+                    f"run {entry.run} is {entry.status}, so its settings cannot change; first stop it with "
+                    f"`ripieno pause {entry.run}`"
+                )
+            _, before = parse_submitted_spec(json.dumps(upgrade(entry.spec)).encode(), self._queue.state, None)
+            changed = apply_resume_overrides(before, upgrade(entry.spec), request.overrides).data
+            data, spec = parse_submitted_spec(json.dumps(changed, default=str).encode(), self._queue.state, None)
+            demand = self._admit_demand(spec, caller.user, entry.account)
+            used, wanted = get_resource_kind(entry.kind), get_resource_kind(demand.kind)
+            if entry.served_s and used != wanted:
+                raise Refused(f"run {entry.run} is counted in {used} hours; to use {wanted}s, submit a new run")
+            self._queue.change(entry.run, spec=data, **demand._asdict())
+        return self._describer.describe(self._get_entry(request.run))
 
     def _submit(self, requests: Sequence[pb.SubmitRequest], caller: Caller) -> list[Entry]:
         """Check all requests, then queue them, and return their entries. Raises BadInput."""
@@ -139,12 +174,15 @@ class SubmissionService(GuardedService):
     def _admit_spec(self, spec: Spec, caller: Caller) -> tuple[str, RunResources]:
         """Return the account to charge and the request as it is counted. Raises Refused."""
         account = _get_account(spec.schedule.project, caller)
+        return account, self._admit_demand(spec, caller.user, account)
+
+    def _admit_demand(self, spec: Spec, user: str, account: str) -> RunResources:
         rules = self._load_rules()
         demand = rules.admit_run(spec.import_path, compute_run_resources(spec), account)
         for callback in spec.callbacks:  # the engine imports these too
             rules.admit_run(callback, demand, account)
-        rules.admit_schedule(spec.schedule, demand, caller.user, account)
-        return account, demand
+        rules.admit_schedule(spec.schedule, demand, user, account)
+        return demand
 
     def _load_rules(self) -> AdmissionRules:
         """Return the admission rules under the team's current policy."""

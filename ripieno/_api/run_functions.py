@@ -155,13 +155,19 @@ def _debug(call: Call, spec: SpecInput, callbacks: Sequence[Callback]) -> Outcom
 @_preserve_process_state()
 @collect_rarely()
 def resume(
-    run: str, *, resources: Mapping[str, Any] | None = None, state: Path | str = STATE, ray_address: str | None = None
+    run: str,
+    *,
+    resources: Mapping[str, Any] | None = None,
+    overrides: Sequence[str] = (),
+    state: Path | str = STATE,
+    ray_address: str | None = None,
 ) -> Outcome:
     """Resume an interrupted, crashed or failed run. A finished run just returns its outcome.
 
     Args:
         run: The run's ID, a unique prefix of it, or "last".
         resources: A new `resources` section. By default, the run keeps its own.
+        overrides: As for `ripieno resume --set`, such as `["evaluation_batch_size=8"]`.
         state: The state folder. By default, folders in which you started runs from the command line are searched too.
         ray_address: As for `run`.
 
@@ -169,7 +175,7 @@ def resume(
         The run's outcome.
 
     Raises:
-        SpecInvalid: `resources` is invalid.
+        SpecInvalid: `resources` or an override is invalid.
         NoSuchRun: No run matches.
         JournalHeld: The run is still running.
         JournalDamaged: The run's journal is corrupt.
@@ -186,9 +192,8 @@ def resume(
     from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
 
     before = read_run(find_run_anywhere(run, require_path("state", state)))
-    resumed_spec = override_resources(
-        before.spec, () if resources is None else [f"resources={json.dumps(dict(resources))}"]
-    )
+    section = [] if resources is None else [f"resources={json.dumps(dict(resources))}"]
+    resumed_spec = override_resources(before.spec, [*section, *overrides])
     location = choose_location(describe_call(PYTHON_RESUME, ray_address))
     location.warn()
     if location.controller.value:

@@ -311,15 +311,18 @@ class Client(AdminCalls):
         """
         return self._change(name, wish=DesiredState.PAUSE)
 
-    def resume(self, name: str) -> SubmittedRun:
+    def resume(self, name: str, *, overrides: Sequence[str] = ()) -> SubmittedRun:
         """Requeue a paused, failed or cancelled run.
 
         Args:
             name: The run's name.
+            overrides: As for `ripieno.resume`. They hold for all later starts of the run.
 
         Returns:
             The run's state.
         """
+        if overrides:
+            self._call_with_failover("Override", pb.OverrideRequest(run=name, overrides=overrides))
         return self._change(name, wish=DesiredState.RUN)
 
     def cancel(self, name: str) -> SubmittedRun:

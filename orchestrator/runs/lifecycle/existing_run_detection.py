@@ -15,6 +15,7 @@ from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import BadInput, JournalDamaged, ValueStoreFull, describe_recovery
 from ripieno.orchestrator.runs.lifecycle.last_run_lookup import resolve_last
+from ripieno.orchestrator.runs.preflight.resume_overrides import may_change
 from ripieno.orchestrator.runs.replay.run_diff import diff_json
 from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runs.verb_registry import get_verb
@@ -29,7 +30,7 @@ MAX_KEYS_SHOWN = 5
 """Maximum number of differing spec keys listed in an error."""
 
 MUTABLE_KEYS = ("state", "resources", "environment", "threads", "behavior")
-"""Spec keys that may differ on resume.
+"""Spec keys that may differ on resume, beside those that only affect memory.
 
 The state folder, resources and environment may change. A resumed run keeps its original thread count, which preserves
 bit-exact results, and its behavior version.
@@ -76,7 +77,7 @@ def find_existing_run(spec: Spec, name: str, open_keys: Iterable[str] = ()) -> P
         open_keys: See `Location.open_keys`. The run keeps the values that it has chosen for them.
 
     Raises:
-        SpecMismatch: The run was started with a spec that differs in a key outside `MUTABLE_KEYS`.
+        SpecMismatch: The run was started with a spec that differs in a key that a resume cannot change.
         JournalHeld: Another engine is starting the run.
         JournalDamaged: The journal cannot be read.
     """
@@ -108,6 +109,7 @@ def find_existing_run(spec: Spec, name: str, open_keys: Iterable[str] = ()) -> P
         difference.name
         for difference in found
         if difference.name.partition(".")[0] not in MUTABLE_KEYS
+        and not may_change(stored, difference.name)
         and (has_inputs or not _is_resolved(difference.name, spec))
     )
     if keys:
@@ -147,6 +149,7 @@ def _dump_for_comparison(spec: Spec, behavior: int) -> dict[str, Any]:
             stage["federate"]["aggregation"] = EARLIER_AGGREGATION
         if stage["federate"] and stage["federate"]["together"] == "auto":
             stage["federate"]["together"] = 1
+    data["then"] = {str(number): stage for number, stage in enumerate(data["then"])}  # to compare their keys
     return data
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from ripieno.orchestrator.runs.preflight.exception_conversion import run_guarded
 from ripieno.orchestrator.runs.preflight.option_conflicts import validate_spec
@@ -22,34 +23,61 @@ def override_resources(spec: Spec, overrides: Sequence[str]) -> Spec:
     Raises:
         SpecInvalid: The result is invalid, or an override is of another key.
     """
-    names = {override: override.partition("=")[0].strip() for override in overrides}
-    settled = [override for override, name in names.items() if not _may_change(spec, name.split("."))]
-    source = apply_overrides(Source(spec.model_dump(mode="json")), [item for item in overrides if item not in settled])
-    changed, broken = validate_fields(source)
-    problems = [*source.problems, *broken]
-    for override in settled:
-        allowed = ", ".join((RESOURCES, MICRO_BATCH, *MEMORY_KEYS) if _has_memory_keys(spec) else [RESOURCES])
-        why = f"{names[override]}: cannot change after the run has started. Only these can be changed: {allowed}."
-        if spec.search is not None and names[override].startswith("search."):
-            why += " `ripieno steer` changes the budget. For other keys, start a run with --set search.extends=RUN."
-        problems.append(Problem(f"--set {override}", (names[override],), why))
-    for violation in () if problems else run_guarded(spec.given[:1], validate_spec, changed):
+    source = apply_resume_overrides(spec, spec.model_dump(mode="json"), overrides)
+    changed, _ = validate_fields(source)
+    problems = []
+    for violation in run_guarded(spec.given[:1], validate_spec, changed):
         keys = violation.paths[0]
         problems.append(Problem(source.place(keys), keys, collapse_lines(violation.message)))
     if problems:
         raise SpecInvalid(source.sort_problems(problems))
-    resumed = spec.model_copy(update={RESOURCES: changed.resources})
-    if all(name.partition(".")[0] == RESOURCES for name in names.values()):
+    if all(_get_key(override).partition(".")[0] == RESOURCES for override in overrides):
+        return spec.model_copy(update={RESOURCES: changed.resources})
+    return adopt_changes(spec, changed)
+
+
+def apply_resume_overrides(spec: Spec, data: Mapping[str, Any], overrides: Sequence[str]) -> Source:
+    """Apply overrides to the data of a spec, without importing any user code.
+
+    Raises:
+        SpecInvalid: A value is invalid, or an override is of a key that cannot change.
+    """
+    settled = [override for override in overrides if not may_change(spec, _get_key(override))]
+    source = apply_overrides(Source(data), [override for override in overrides if override not in settled])
+    _, broken = validate_fields(source)
+    problems = [*source.problems, *broken]
+    for override in settled:
+        key = _get_key(override)
+        allowed = ", ".join((RESOURCES, MICRO_BATCH, *MEMORY_KEYS) if _has_memory_keys(spec) else [RESOURCES])
+        why = f"{key}: cannot change after the run has started. Only these can be changed: {allowed}."
+        if spec.search is not None and key.startswith("search."):
+            why += " `ripieno steer` changes the budget. For other keys, start a run with --set search.extends=RUN."
+        problems.append(Problem(f"--set {override}", (key,), why))
+    if problems:
+        raise SpecInvalid(source.sort_problems(problems))
+    return source
+
+
+def adopt_changes(stored: Spec, changed: Spec) -> Spec:
+    """Return a stored spec with the resources and the keys for memory of another version of it."""
+    resumed = stored.model_copy(update={RESOURCES: changed.resources})
+    if not _has_memory_keys(stored):
         return resumed
-    stages = ((preview_stage(spec, number), preview_stage(changed, number)) for number in range(len(spec.then) + 1))
+    stages = ((preview_stage(stored, stage), preview_stage(changed, stage)) for stage in range(len(stored.then) + 1))
     return with_memory_overrides(resumed, *(MemoryOverrides.between(*versions) for versions in stages))
 
 
-def _may_change(spec: Spec, keys: Sequence[str]) -> bool:
+def may_change(spec: Spec, key: str) -> bool:
+    """Return whether a resume may change a key such as "train.micro_batch_size"."""
+    keys = key.split(".")
     if keys[0] == RESOURCES:
         return True
     is_for_memory = keys[0] in MEMORY_KEYS or (keys[-1] == MICRO_BATCH and not {"model", "space"} & {*keys})
     return is_for_memory and _has_memory_keys(spec)
+
+
+def _get_key(override: str) -> str:
+    return override.partition("=")[0].strip()
 
 
 def _has_memory_keys(spec: Spec) -> bool:
