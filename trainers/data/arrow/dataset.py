@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -150,7 +150,14 @@ class ArrowData(Dataset[Any]):
         """Return the rows as separate samples, for a custom `Task.collate`. Raises IndexError."""
         if self.transform is None:
             return list(zip(*self._gather(torch.tensor(indices)), strict=True))
-        return [_unbatch(self.transform(*self._gather(torch.tensor([index])))) for index in indices]
+        return [_unbatch(self.transform(*batch)) for batch in self._gather_singly(indices)]
+
+    def _gather_singly(self, indices: list[int]) -> Iterator[tuple[Any, ...]]:
+        """Return a batch of one for each row. Numbers are gathered at once, which is much faster for many columns."""
+        if indices and all(isinstance(each, NumericColumn | BooleanColumn | FeatureColumn) for each in self._columns):
+            columns = self._gather(torch.tensor(indices))
+            return (tuple(column[row : row + 1].clone() for column in columns) for row in range(len(indices)))
+        return (self._gather(torch.tensor([index])) for index in indices)
 
     def batch_of(self, indices: Tensor) -> Any:
         """Gather rows into a batch and apply the transform.
