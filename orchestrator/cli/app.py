@@ -79,7 +79,7 @@ EXIT_CODES = {"done": 0, "failed": 1, "interrupted": 130}
 QUEUE_PANEL, SITES_PANEL = "Controller and job queue", "Federated sites"
 LINUX_COMMANDS = ("run", "predict", "merge", "range-test", "simulate", "restore", "site")
 OVERRIDE_WITHOUT_SET = re.compile(r"extra argument.*?\(([\w.]+=\S*?)[ )]")
-Template = Literal["train", "federate", "search", "merge", "gpt"]
+Template = Literal["train", "table", "federate", "search", "merge", "gpt"]
 
 
 class Commands(PlainSwitchGroup):
@@ -375,12 +375,12 @@ def new(
     template: Annotated[Template, typer.Option("--template", help="Project template.")] = "train",
 ) -> None:
     """Create a project folder with a working task, spec and test."""
-    from ripieno.orchestrator.cli.new_project import create_project
+    from ripieno.orchestrator.cli.new_project import create_project, list_specs
     from ripieno.orchestrator.cli.run_output_formatting import render_commands, render_pairs
     from ripieno.orchestrator.cli.terminal_output import print_blocks
 
     files = create_project(folder, template)
-    command = f"cd {shlex.quote(str(folder))} && ripieno run {template}.yaml"
+    command = f"cd {shlex.quote(str(folder))} && ripieno run {list_specs(template)[0]}"
     print_blocks(render_pairs(files.items()), "", render_commands([(command, "run it")]))
 
 

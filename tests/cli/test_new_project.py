@@ -8,9 +8,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import torch
 import yaml
+from torch.utils.data import default_collate
 
-from ripieno.orchestrator.cli.new_project import TASKS, create_project
+from ripieno import Split
+from ripieno.orchestrator.cli.new_project import TASKS, create_project, list_specs
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.preflight import check
 from tests.cli.test_commands import ripieno
@@ -18,6 +21,7 @@ from tests.support.digits_runs import open_inline_pool
 
 LESS = {
     "train": ["train.epochs=1"],
+    "table": ["train.epochs=1"],
     "federate": ["federate.rounds=1"],
     "search": ["search.trials=3", "search.epochs=1", "search.confirm=null"],
     "merge": ["merge.parents.epochs=1"],
@@ -45,7 +49,9 @@ def test_a_new_project_passes_its_own_test_and_runs(project_folder: Path, templa
     sys.path.insert(0, str(folder))
     (test,) = (test for name, test in runpy.run_path(str(folder / "test_task.py")).items() if name.startswith("test_"))
     test()
-    spec = check(folder / f"{template}.yaml", [*LESS[template], "tracking.enabled=false", f"state={project_folder}"])
+    spec = check(
+        folder / list_specs(template)[0], [*LESS[template], "tracking.enabled=false", f"state={project_folder}"]
+    )
     assert start(spec, open_pool=open_inline_pool).metrics["test_loss"] < 10
 
 
@@ -93,3 +99,20 @@ def test_a_file_with_no_task_or_several_prints_the_fix(code: str, message: str) 
     status, _, errors = ripieno("run", "task.py")
     assert status == 2
     assert message in errors
+
+
+@pytest.mark.parametrize(
+    "labels", [("oak", "ash", "elm"), (7, 3, 5), (True, False, False)], ids=["names", "numbers", "booleans"]
+)
+def test_the_table_template_takes_another_file(project_folder: Path, labels: tuple) -> None:
+    create_project(folder := project_folder / "mine", "table")
+    rows = [f"{labels[row % 3]};n{row};{row},5;1" for row in range(50)]
+    (folder / "data.csv").write_text("\r\n".join(["diagnosis;id;height;constant", *rows]), encoding="utf-8-sig")
+    task = runpy.run_path(str(folder / "task.py"))["MyTask"]()
+    splits = [task.data(split) for split in Split]
+    assert sorted(row for split in splits for row in split.indices) == [*range(50)]
+    inputs, targets = default_collate(splits[0].__getitems__([*range(30)]))
+    heights = torch.tensor(splits[0].indices) + 0.5
+    torch.testing.assert_close(inputs, torch.stack([(heights - heights.mean()) / heights.std(), 0 * heights], 1))
+    assert targets.tolist() == [sorted(set(labels)).index(labels[row % 3]) for row in splits[0].indices]
+    assert task.model()(inputs).shape == (30, len(set(labels)))
