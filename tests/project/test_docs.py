@@ -127,7 +127,8 @@ def test_every_key_that_is_set_or_named_is_one_of_the_spec(page: Path) -> None:
 
 
 def test_the_manual_has_a_section_for_every_quorum() -> None:
-    sections = re.findall(r"^### `(\w+)`$", (MANUAL / "quorums.md").read_text(encoding="utf-8"), re.MULTILINE)
+    text = "".join((MANUAL / page).read_text(encoding="utf-8") for page in ("quorums.md", "reference/training.md"))
+    sections = re.findall(r"^### `(\w+)`$", text, re.MULTILINE)
     assert sorted(sections) == sorted(QUORUMS)
 
 
