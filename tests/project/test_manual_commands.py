@@ -32,10 +32,14 @@ pytestmark = pytest.mark.e2e
 TYPED = (
     "index.md",
     "installation.md",
+    "train.md",
     "data.md",
     "quickstart.md",
     "simulate.md",
     "web-ui.md",
+    "scripts.md",
+    "federate.md",
+    "merge.md",
     "merge-large-models.md",
     "README.md",
 )
@@ -76,6 +80,7 @@ COVERED_BY = {
     "ray-jobs.md": "tests/runs/test_ray_jobs.py",
     "scheduling.md": "tests/controller/test_controller_e2e.py",
     "script-runs.md": "tests/controller/test_script_runs.py",
+    "resuming.md": "tests/scripts/test_stopped_scripts.py",
 }
 """Pages that need several processes, hosts or another environment, and the test that covers each."""
 
@@ -234,7 +239,8 @@ def test_the_operator_tutorial_enforces_a_quota_and_cordons_a_faulty_node(tmp_pa
         log.parent.name: re.findall(r"training on (gpu-\d)", log.read_text())
         for log in tmp_path.glob("runs/*/output.log")
     }
-    assert visited == {"ann-1": ["gpu-1", "gpu-2"], "ben-1": ["gpu-1", "gpu-2"], "ann-2": ["gpu-2"]}
+    assert visited == {"ann-1": ["gpu-1", "gpu-2"], "ben-1": ["gpu-1", "gpu-2", "gpu-2"], "ann-2": ["gpu-2"]}
+    assert [read_status(tmp_path / "runs" / run).status for run in visited] == ["done"] * 3  # ben-1's engine was killed
     states = re.findall(r"^gpu-1 +(ready|cordoned|suspect) ", output, re.MULTILINE)
     assert states == ["ready", "cordoned", "suspect"]
     assert "still broken" in output

@@ -29,7 +29,14 @@ pytestmark = pytest.mark.e2e
 
 EXAMPLES = {
     named[1]: block.text
-    for page in ("objectives.md", "command-search.md", "tune.md", "commands.md", "optuna.md")
+    for page in (
+        "objectives.md",
+        "command-search.md",
+        "tune.md",
+        "ray-jobs.md",
+        "reference/own-scripts.md",
+        "optuna.md",
+    )
     for block in blocks(MANUAL / page)
     if (named := re.match(r"# (\S+)\n", block.text))
 }
