@@ -71,7 +71,7 @@ COVERED_BY = {
     "site-protection.md": "tests/federate/test_site_guard.py",
     "cross-silo.md": "tests/federate/test_sites_e2e.py",
     "extending.md": "tests/spec/test_plugins.py",
-    "mlflow.md": "tests/tracking/test_tracking_settings.py",
+    "tracking.md": "tests/tracking/test_tracking_settings.py",
     "mlflow-record.md": "tests/runtime/test_edited_projects.py",
     "run-code.md": "tests/controller/test_submitted_commands.py",
     "multi-node.md": "tests/runtime/test_remote_workers.py",
