@@ -120,6 +120,7 @@ nav:
       - fault-tolerance.md
       - time-limits.md
       - reference/tracking.md
+      - reference/internals.md
       - metrics.md
       - reproducibility.md
       - simulate.md

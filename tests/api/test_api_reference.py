@@ -178,7 +178,7 @@ def test_docstrings_have_args_returns_and_raises():
 
 
 def test_the_manual_and_the_examples_import_only_public_names():
-    files = [ROOT / "README.md", *ROOT.glob("docs/pages/*.md"), *ROOT.glob("examples/**/*.py")]
+    files = [ROOT / "README.md", *ROOT.glob("docs/pages/**/*.md"), *ROOT.glob("examples/**/*.py")]
     text = "\n".join(file.read_text(encoding="utf-8") for file in files)
     imports = re.findall(r"^ *from (ripieno\S*) import (\([^)]*|.*)", text, re.MULTILINE)
     used = {(module, name) for module, names in imports for name in re.findall(r"\w+", names.partition("#")[0])}

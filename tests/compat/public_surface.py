@@ -38,7 +38,7 @@ IMPORT = re.compile(rf"from ((?:{'|'.join(OURS)})[\w.]*) import ([\w, ]+)")
 
 def find_documented(root: Path) -> list[str]:
     """Return `module:name` for all that the manual and the examples import or name, and that their modules export."""
-    files = [root / "README.md", *(root / "docs/pages").glob("*.md"), *(root / "examples").rglob("*.py")]
+    files = [root / "README.md", *(root / "docs/pages").rglob("*.md"), *(root / "examples").rglob("*.py")]
     text = "\n".join(file.read_text() for file in files)
     found = {f"{module}:{name.split()[0]}" for module, names in IMPORT.findall(text) for name in names.split(",")}
     found |= {":".join(name.rsplit(".", 1)) for name in re.findall(r"^::: (\S+)", text, re.MULTILINE)}

@@ -132,8 +132,9 @@ def test_make_run_overlaps_three_runs_and_registers_the_ensemble_that_it_prints(
 
 @pytest.mark.soak
 @pytest.mark.parametrize(("machine", "gpus"), [("One GPU", 1), ("Eight GPUs", 8)])
-def test_the_readme_has_the_same_runs_on_gpus(project, monkeypatch, machine, gpus):
-    (command,) = re.findall(rf"^\| {machine}.*`make (.*)`", (ROOT / "README.md").read_text(), re.MULTILINE)
+def test_the_manual_has_the_same_runs_on_gpus(project, monkeypatch, machine, gpus):
+    page = (ROOT / "docs/pages/installation.md").read_text()
+    (command,) = re.findall(rf"^\| {machine}.*`make (.*)`", page, re.MULTILINE)
     example = shutil.copytree(ROOT / "examples/parallel_runs", project / "examples/parallel_runs")
     for spec in example.glob("*.yaml"):
         text = spec.read_text().replace("examples.parallel_runs.task", "small")

@@ -69,9 +69,6 @@ def user_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pat
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.syspath_prepend(str(ROOT))
     sys.modules.pop("task", None)
-    rows = ([*((row * column) % 31 for column in range(1, 31)), row % 2] for row in range(50))
-    lines = [",".join(map(str, row)) for row in (range(31), *rows)]  # the first names the columns
-    (tmp_path / "cancer.csv").write_text("\n".join(lines))
     yield tmp_path
     sys.modules.pop("task", None)
 

@@ -9,7 +9,7 @@ from tests.conftest import QUICK_TESTS
 
 ROOT = Path(__file__).parents[2]
 ENTRIES = read_main_paths(ROOT)
-GUIDES = {"index", "choosing", "installation", "quickstart", "examples", "comparison", "architecture"}
+GUIDES = {"index", "choosing", "installation", "quickstart", "examples", "comparison", "architecture", "scripts"}
 TUTORIALS = {"tutorial-script", "tutorial-federated", "tutorial-search", "tutorial-operator"}
 REFERENCES = {"glossary", "spec", "cli", "api", "plugin-api", "metrics", "reproducibility", "time-limits", "upgrading"}
 

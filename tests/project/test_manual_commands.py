@@ -16,6 +16,7 @@ from tempfile import TemporaryDirectory
 import pytest
 import torch
 from safetensors.torch import save_file
+from sklearn.datasets import load_breast_cancer
 
 from ripieno import SearchResult
 from ripieno.orchestrator.controller.engine_processes import stop_local_engines
@@ -34,7 +35,6 @@ TYPED = (
     "installation.md",
     "train.md",
     "data.md",
-    "quickstart.md",
     "simulate.md",
     "web-ui.md",
     "scripts.md",
@@ -46,6 +46,7 @@ TYPED = (
 """Pages, and the READMEs of examples."""
 
 TUTORIALS = (
+    "quickstart.md",
     "tutorial-script.md",
     "tutorial-federated.md",
     "tutorial-search.md",
@@ -146,6 +147,23 @@ def test_the_readmes_examples_train_compare_and_merge(tmp_path: Path) -> None:
     assert {row["aggregation"] for row in csv.DictReader(table.read_text().splitlines())} == {"fedavg", "fedlaw_paper"}
     trained, *_, merged = map(float, re.findall(r"^test accuracy +([\d.]+)", output, re.MULTILINE))
     assert min(trained, merged) > 0.85
+    assert int(re.search(r"^time saved +(\d+)%", output, re.MULTILINE)[1]) > 25
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_the_quickstart_improves_a_model_and_predicts_a_new_file(tmp_path: Path) -> None:
+    follow_tutorial("quickstart.md", tmp_path)
+    project = tmp_path / "tumors"
+    first, tuned = (read_status(project / "runs" / run).metrics for run in ("first", "tuned"))
+    assert tuned["test_loss"] < first["test_loss"]
+    tumors = load_breast_cancer()
+    rows = list(csv.DictReader((project / "scored.csv").read_text().splitlines()))
+    assert [int(row["id"]) for row in rows] == [*range(550, 569)]
+    assert sum(row["prediction"] == tumors.target_names[tumors.target[int(row["id"])]] for row in rows) >= 16
+    (constants,) = (block.text for block in blocks(MANUAL / "quickstart.md") if block.language == "py")
+    assert constants in (project / "task.py").read_text()
+    run_commands(["make test"], project)
 
 
 @pytest.mark.soak
@@ -272,7 +290,7 @@ def list_commands(page: Path) -> list[str]:
                 for line in block.text.splitlines()
                 if not any(skipped.search(line) for skipped in (OF_CI, SERVING, NEEDS_OUTSIDE_RESOURCES))
             ]
-        elif named or (block.language == "python" and page.name == "quickstart.md"):
+        elif named or (block.language == "python" and page.name == "quickstart.md"):  # that of a release
             typed += [f"cat > {named[1] if named else 'task.py'} <<'END'", block.text, "END"]
     return typed
 

@@ -143,14 +143,14 @@ def test_rebatch_is_not_advised_once_whole_batches_have_evened_out_the_ranks(lat
     assert bool(report.take_gain(may_advise=True)) == is_advised
 
 
-def test_the_readmes_loop_takes_the_plain_loops_step():
-    (loop,) = (block.text for block in blocks(ROOT / "README.md") if "in balance(" in block.text)
+def test_the_manuals_loop_takes_the_plain_loops_step():
+    loop = blocks(ROOT / "docs/pages/balance.md")[0].text
     loader = DataLoader(DATA[:32], 4, collate_fn=pad)
     model = make_model()
     plain = deepcopy(model)
     names = {"loader": loader, "model": model, "lengths": LENGTHS[:32], "loss_fn": average_tokens}
-    exec(loop, names | {"optimizer": torch.optim.SGD(model.parameters(), 0.1)})
     for _ in range(90):
+        exec(loop, names | {"optimizer": torch.optim.SGD(model.parameters(), 0.1)})
         (sum(average_tokens(plain, batch) for batch in loader) / 8).backward()
         torch.optim.SGD(plain.parameters(), 0.1).step()
         plain.zero_grad()

@@ -64,7 +64,7 @@ def write_doorways(commit, release, folder):
 def copy_documents(release, programs):
     shutil.copytree(release / "examples", programs / "examples")
     shutil.copy(release / "README.md", programs)
-    for page in (release / "docs/pages").glob("*.md"):
+    for page in (release / "docs/pages").rglob("*.md"):
         if "```" in page.read_text():
             (programs / "docs/pages").mkdir(parents=True, exist_ok=True)
             shutil.copy(page, programs / "docs/pages")
