@@ -106,13 +106,15 @@ def resume_via_controller(run: str, state: Path, overrides: Sequence[str] = ()) 
 
     if (known := find_submitted(run, state, quiet=True)) is None:
         return False
-    if known.status in ("done", "running", "stopping"):
+    if known.status == "done":
         if is_remote(state):
-            print(f"{run} is {known.status}, so there is nothing to resume")
+            print(f"{run} is done, so there is nothing to resume")
         return is_remote(state)
     from ripieno.orchestrator.runs.client.controller_client import Client
 
-    Client(state).resume(run, overrides=overrides)
+    if Client(state).resume(run, overrides=overrides).status == "running":  # this also withdraws a recent pause
+        print(f"{run} is running, and goes on")
+        return True
     print(f"{run} is queued and will resume when resources are free")
     if is_remote(state):
         print(

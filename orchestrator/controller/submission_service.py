@@ -87,8 +87,8 @@ class SubmissionService(GuardedService):
             require_own_engine(entry)
             if not entry.is_idle:
                 raise Refused(
-                    f"run {entry.run} is {entry.status}, so its settings cannot change; first stop it with "
-                    f"`ripieno pause {entry.run}`"
+                    f"run {entry.run} is {entry.status}, so its settings cannot change; use "
+                    f"`ripieno pause {entry.run}`, and wait until it is paused"
                 )
             _, before = parse_submitted_spec(json.dumps(upgrade(entry.spec)).encode(), self._queue.state, None)
             changed = apply_resume_overrides(before, upgrade(entry.spec), request.overrides).data

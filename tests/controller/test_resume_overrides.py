@@ -1,4 +1,4 @@
-"""`ripieno resume --set` for a run that the controller manages."""
+"""`ripieno resume`, also with `--set`, for a run that the controller manages."""
 
 from __future__ import annotations
 
@@ -71,6 +71,13 @@ def test_a_refused_change_leaves_the_run_as_it_was(failed, override, cause):
     with pytest.raises(Refused, match=cause):
         failed.client.resume("a", overrides=[override])
     assert failed.queue.get("a") == before
+
+
+@pytest.mark.parametrize("status", ["running", "stopping"])
+def test_a_resume_just_after_a_pause_stays_in_the_queue(failed, status):
+    failed.queue.change("a", status=status, wish="pause")
+    code, _, error = ripieno("resume", "a", "--state", str(failed.queue.state))
+    assert (code, failed.queue.get("a").wish) == (0, "run"), error
 
 
 def test_only_its_owner_changes_a_run(failed, tmp_path):

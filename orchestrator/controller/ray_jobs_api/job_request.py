@@ -15,9 +15,10 @@ from ripieno.orchestrator.controller.admission_control import MLFLOW_FILES
 from ripieno.orchestrator.controller.node_pools import get_largest_pool_size
 from ripieno.orchestrator.engine.storage.run_folder import RESERVED_NAMES, RUN_NAME_PATTERN
 from ripieno.orchestrator.runs.client.errors import Refused
+from ripieno.orchestrator.scripts.ray_jobs.node_environment import STOP_MARGIN_S
 
 MAX_NODES = 1024
-MAX_GRACE_S, STOP_MARGIN_S = 540, 5
+MAX_GRACE_S = 540
 EXAMPLE = """--metadata-json '{"gpus": "8"}'"""
 
 

@@ -28,7 +28,7 @@ OF_THE_RUN = re.compile(r"MLFLOW_\w+|RIPIENO_(RUN|SEED|CHECKPOINT_DIR|CHECKPOINT
 """The variables that added nodes take from the head, since their own run is not the job's."""
 
 MLFLOW_CHOICES = re.compile(r"MLFLOW_(TRACKING_URI|RUN_ID|EXPERIMENT_(NAME|ID))")
-STOP_MARGIN_S = 5.0
+STOP_MARGIN_S = 5
 """The part of the grace period that is left for the job's last lines, and for removing its cluster."""
 
 RAY_WRAPPER = """#!/bin/sh
