@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from math import floor
 from queue import Empty, SimpleQueue
 from threading import Thread
 from typing import IO, TypeAlias
@@ -21,7 +22,9 @@ import msgspec
 import structlog
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
+from ripieno.cluster.launchers.cluster_state import ClusterState
 from ripieno.cluster.launchers.launcher_interface import ResourceRequest
+from ripieno.cluster.launchers.node_labels import GPU_TYPE, NODE_ID, matches_labels
 from ripieno.cluster.launchers.ray_connection import connect_to_ray
 from ripieno.cluster.launchers.ray_queries import read_cluster
 from ripieno.cluster.launchers.ray_reservations_and_actors import OWNER_VARIABLE, Outlook, Reservation
@@ -89,6 +92,7 @@ def _hold_demand(address: str, updates: SimpleQueue[Gangs], output: IO[bytes]) -
     """Keep a pending group for each gang. A granted group is removed at once, so that it blocks no run."""
     gangs: Gangs = {}
     pending, granted_s = dict[str, Reservation](), dict[str, float]()
+    fillers = dict[tuple[str, str], Reservation]()
     while True:
         before = gangs
         with suppress(Empty):
@@ -98,11 +102,39 @@ def _hold_demand(address: str, updates: SimpleQueue[Gangs], output: IO[bytes]) -
                 pending.pop(run).close()
                 granted_s[run] = time.monotonic()
         granted_s = {run: at_s for run, at_s in granted_s.items() if run in gangs and time.monotonic() < at_s + RETRY_S}
-        if gangs and updates.empty():
+        if not gangs:
+            _update_fillers(fillers, {})
+        elif updates.empty():
             state = read_cluster(address)
+            _update_fillers(fillers, _list_fillers(gangs, state))
             for run in (run for run in gangs if run not in pending and run not in granted_s):
                 pending[run] = Reservation(gangs[run], autoscaler=state.autoscaler)
             _write_line(output, {run: reservation.assess(state) for run, reservation in pending.items()})
+
+
+def _list_fillers(gangs: Gangs, state: ClusterState) -> dict[str, ResourceRequest]:
+    """Return, by node, a bundle that takes the free resources of each node that the gangs exclude.
+
+    Autoscaler v1 ignores labels, so it would expect such a node to serve the gangs, and start no other. Ray's scheduler
+    does read the labels, by which no node grants a filler.
+    """
+    excluding = {need.labels.get(NODE_ID) for gang in gangs.values() for need in gang}
+    fillers = {}
+    for node in state.nodes if state.autoscaler == "v1" else ():
+        if all(each and not matches_labels({NODE_ID: node.id}, {NODE_ID: each}) for each in excluding):
+            labels = {name: value for name, value in node.total.labels.items() if name == GPU_TYPE}
+            cpu, gpu = node.total.cpu - node.taken.cpu, floor(node.total.gpu - node.taken.gpu)
+            if cpu > 0 or gpu > 0:
+                fillers[node.id] = ResourceRequest(cpu, gpu, {**labels, NODE_ID: "none"})
+    return fillers
+
+
+def _update_fillers(held: dict[tuple[str, str], Reservation], wanted: Mapping[str, ResourceRequest]) -> None:
+    bundles = {(node, str(bundle)): bundle for node, bundle in wanted.items()}
+    for key in held.keys() - bundles.keys():
+        held.pop(key).close()
+    for key in bundles.keys() - held.keys():
+        held[key] = Reservation([bundles[key]], autoscaler="v1")
 
 
 def main() -> None:

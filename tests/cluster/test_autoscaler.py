@@ -101,6 +101,20 @@ def test_the_controller_asks_for_whole_workers_and_leaves_other_requests_alone(t
 
 
 @pytest.mark.soak
+@pytest.mark.parametrize("newer", [True, False])
+def test_a_cordoned_node_does_not_keep_the_autoscaler_from_adding_one(tmp_path, newer):
+    with autoscaling_cluster({"only": node_type(2, 1, "T4", count=2)}, newer=newer, idle_s=600) as cluster:
+        machine = Machine(tmp_path, cluster.environment)
+        with start_controller(machine) as client:
+            machine.run("submit", *UNTRACKED, "--gpus", "1", "--", "true")
+            (first,) = (node.name for node in client.nodes() if node.gpus)
+            machine.run("controller", "cordon", first)
+            machine.run("submit", *UNTRACKED, "--name", "second", "--gpus", "1", "--detach", "--", "true")
+            wait_until(lambda: client.run("second").status == "done", PATIENCE_S)
+            assert len(cluster.list_workers(ever=True)) == 2
+
+
+@pytest.mark.soak
 def test_runs_wait_for_what_another_job_holds(tmp_path):
     with start_ray_cluster(cpus=3) as cluster:
         machine = Machine(tmp_path, environment := {"RAY_ADDRESS": cluster.address})
