@@ -217,3 +217,17 @@ def test_predictions_are_those_of_whole_batches_and_replay(tmp_path, monkeypatch
     tables = [read_table(run.folder / "results" / "predictions.parquet") for run in (whole, divided)]
     assert tables[0]["prediction"] == tables[1]["prediction"]
     require_replay(divided, monkeypatch)
+
+
+def test_a_size_that_a_larger_batch_has_found_does_not_raise_a_smaller_one():
+    division = BatchDivision()
+
+    def plan(params):
+        size = division.plan_training(128, params["micro_batch_size"])
+        with division.guard_training(torch.nn.Identity()):
+            if (size or 128) > 32:
+                raise torch.OutOfMemoryError
+        return size, {}
+
+    sizes = [division.run({"micro_batch_size": size}, plan)[0] for size in (None, 4, 64)]
+    assert sizes == [32, 4, 32]

@@ -182,6 +182,16 @@ class BatchDivision:
 
     # -- training -----------------------------------------------------------------------------------------------------
 
+    def get_training_size(self, micro_batch_size: int | None) -> int | None:
+        """Return the size that replaces `micro_batch_size`."""
+        return self._find_replacement(TRAINING, micro_batch_size) or micro_batch_size
+
+    def _find_replacement(self, kind: str, size: int | None) -> int | None:
+        """Return the size that replaces the caller's, if any. One that another work item has found never raises it."""
+        if (item := self._item) is None or kind not in item.sizes:
+            return None
+        return item.sizes[kind] if kind in item.given or size is None or item.sizes[kind] <= size else None
+
     def plan_training(self, samples: int, micro_batch_size: int | None, *, is_fixed: bool = False) -> int | None:
         """Return the micro-batch size for a gradient on this many samples per process. None keeps them whole.
 
@@ -190,7 +200,7 @@ class BatchDivision:
         """
         if (item := self._item) is None:
             return micro_batch_size
-        if size := (item.given if is_fixed else item.sizes).get(TRAINING):
+        if size := item.given.get(TRAINING) if is_fixed else self._find_replacement(TRAINING, micro_batch_size):
             item.used[TRAINING] = micro_batch_size = size
         item.planned[TRAINING] = self._training_size = min(samples, micro_batch_size or samples)
         return micro_batch_size
@@ -239,8 +249,7 @@ class BatchDivision:
 
     def get_evaluation_size(self, batch_size: int) -> int:
         """Return the size that replaces `batch_size` in evaluation. It starts from that of a divided training."""
-        sizes = self.sizes
-        return sizes.get(EVALUATION) or min(batch_size, sizes.get(TRAINING, batch_size))
+        return self._find_replacement(EVALUATION, batch_size) or min(batch_size, self.sizes.get(TRAINING, batch_size))
 
     def plan_evaluation(self, samples: int, batch_size: int) -> int:
         """Return `get_evaluation_size` for passes over this many samples, which begin now."""

@@ -18,7 +18,6 @@ from torch import Tensor
 from torch.utils.data import Dataset, default_collate
 
 from ripieno._shared import behaviors
-from ripieno._shared.pass_sizes import TRAINING
 from ripieno.trainers.data.batch_collation import CPU, Collate, count_elements, load_batch, move_batch
 from ripieno.trainers.data.batch_loader import BatchLoader
 from ripieno.trainers.data.class_agreement import require_same_classes
@@ -445,7 +444,8 @@ class Context:
             steps: Pairs of an epoch and sample indices. The epoch and the samples seed a batch's random transforms.
             micro_batch_size: The size of the parts in which each step will be loaded.
         """
-        options, micro_batch_size = self.task._compute, self.division.sizes.get(TRAINING, micro_batch_size)
+        options = self.task._compute
+        micro_batch_size = self.division.get_training_size(micro_batch_size)
         seeded = ((indices, _derive_cached(self.seed, "transforms", epoch)) for epoch, indices in steps)
         for indices, seed in self._read_ahead(split, seeded, lambda step: self.split_step(step, micro_batch_size)):
             self._steps.seed = seed if options.seed_batches else None
