@@ -106,7 +106,7 @@ def test_a_file_with_no_task_or_several_prints_the_fix(code: str, message: str) 
 )
 def test_the_table_template_takes_another_file(project_folder: Path, labels: tuple) -> None:
     create_project(folder := project_folder / "mine", "table")
-    rows = [f"{labels[row % 3]};n{row};{row},5;1" for row in range(50)]
+    rows = [f"{labels[row % 3]};{row % 2 or ''};{row},5;1" for row in range(50)]
     (folder / "data.csv").write_text("\r\n".join(["diagnosis;id;height;constant", *rows]), encoding="utf-8-sig")
     task = runpy.run_path(str(folder / "task.py"))["MyTask"]()
     splits = [task.data(split) for split in Split]

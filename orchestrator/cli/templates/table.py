@@ -14,7 +14,7 @@ FILE = Path(__file__).with_name("data.csv")
 LABEL = "diagnosis"
 IGNORED = ["id"]  # every other column is an input, and must hold numbers
 
-FEATURES = [str(name) for name in ArrowData(FILE).columns if name not in (LABEL, *IGNORED)]
+FEATURES = [name for name in ArrowData.read_column_names(FILE) if name not in (LABEL, *IGNORED)]
 FIFTHS = {Split.TRAIN: [0, 1, 2], Split.VALIDATION: [3], Split.TEST: [4]}
 
 

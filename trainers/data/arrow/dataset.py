@@ -110,6 +110,23 @@ class ArrowData(Dataset[Any]):
             for entry in self.columns
         ]
 
+    @staticmethod
+    def read_column_names(path: Paths, cache: str | Path = CACHE) -> list[str]:
+        """Return the names from which `columns` can choose, whatever the columns hold.
+
+        Args:
+            path: As for `ArrowData`. Only the first file is read.
+            cache: As for `ArrowData`.
+
+        Returns:
+            All columns except a pandas index, in the file's order.
+
+        Raises:
+            DataInvalid: The file is missing, damaged or ambiguous.
+        """
+        first = map_data_file(resolve_data_files(path)[0], Path(cache).expanduser(), ())
+        return list(list_data_columns(first.schema))
+
     def _open_column(self, name: str, files: Sequence[MappedFile]) -> Column:
         chunks = [batch.column(name) for file in files for batch in file.batches]
         numbers = np.array([number for number, file in enumerate(files) for _ in file.batches])
