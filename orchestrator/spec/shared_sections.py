@@ -371,7 +371,7 @@ class Times(Section):
         gt=0,
         le=1e9,
         description="seconds between snapshots, the saved states that a run resumes from. Default: 30, or longer if "
-        "saving would otherwise take more than 3% of the run's time",
+        "saving would otherwise take more than 3% of the run's time; 10 if rarely sampled clients keep a state",
     )
 
 
