@@ -176,10 +176,12 @@ class _Service(AdminService, AttachmentService, CommandService, RayJobService):
         if request.wish == DesiredState.RUN and entry.status in (Status.FAILED, Status.CANCELLED):
             require_own_engine(entry)
             self._require_queue_space(self._load_rules(), entry.account)
-        if request.wish == DesiredState.RUN and entry.is_idle and entry.attachment is None:
-            with lock_name(entry.run):
-                copy_submitted_code(self._queue.folder, entry)  # a resume by hand takes a fix
-        if request.HasField("wish"):
+        if request.wish == DesiredState.RUN:
+            with lock_name(entry.run):  # its spec and resources may change while it is idle
+                if entry.is_idle and entry.attachment is None:
+                    copy_submitted_code(self._queue.folder, entry)  # a resume by hand takes a fix
+                self._queue.set_desired_state(request.run, DesiredState.RUN, time.time())
+        elif request.HasField("wish"):
             self._queue.set_desired_state(request.run, DesiredState(request.wish), time.time())
         if request.HasField("priority"):
             self._queue.change(request.run, priority=request.priority)

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ripieno._shared.code_importer import CodeCopy
+from ripieno.orchestrator.controller.node_pools import get_resource_kind
 from ripieno.orchestrator.controller.resource_request import RunResources
 from ripieno.orchestrator.controller.run_queue import Entry, NameTaken, Queue, is_same_spec
 from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES
@@ -26,9 +27,11 @@ from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, write_durably
 from ripieno.orchestrator.runs.client.errors import Refused
 from ripieno.orchestrator.runs.client.run_status import Status
+from ripieno.orchestrator.runs.preflight.resume_overrides import drop_changeable
 from ripieno.orchestrator.runs.replay.stored_run_reader import Resubmission
 from ripieno.orchestrator.runtime.environment.secrets import SECRETS_FILE_ENV
 from ripieno.orchestrator.runtime.user_code.import_path import list_code_folders, list_user_folders
+from ripieno.orchestrator.spec.stored_spec_loading import parse_stored, upgrade
 
 MAX_FILES_SHOWN = 3
 FROM_SPEC = ("account", "priority", "preemptible", "retries", *RunResources._fields)
@@ -170,6 +173,10 @@ def plan_changes(queue: Queue, known: Entry, new: Entry) -> dict[str, Any]:
         code |= {"folder": new.folder}
     spec = {key: value for key, value in known.spec.items() if key != "environment"}
     spec |= {key: value for key, value in new.spec.items() if key == "environment"}
+    if is_idle and not is_same_spec(spec, new.spec) and _is_resumable_as(spec, new.spec):
+        require_same_unit(known, new.resources)
+        spec = {**new.spec, "behavior": upgrade(known.spec)["behavior"]}
+        code |= new.resources._asdict()
     if not is_same_spec(spec, new.spec) or not (is_idle or is_same_spec(known.spec, new.spec)):
         raise NameTaken(new.run)
     if is_idle:
@@ -183,6 +190,20 @@ def plan_changes(queue: Queue, known: Entry, new: Entry) -> dict[str, Any]:
             f"changed. Choose another name{stop}."
         )
     return {}
+
+
+def _is_resumable_as(known: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
+    """Return whether two specs differ only in their resources, and in keys that only affect memory."""
+    spec = parse_stored(new)
+    return is_same_spec(drop_changeable(spec, known), drop_changeable(spec, new))
+
+
+def require_same_unit(entry: Entry, demand: RunResources) -> None:
+    """Raise Refused if a run that has been charged for CPUs asks for GPUs, or the reverse."""
+    used = get_resource_kind(entry.kind)
+    wanted = get_resource_kind(demand.kind)
+    if entry.served_s and used != wanted:
+        raise Refused(f"run {entry.run} is counted in {used} hours; to use {wanted}s, submit a new run")
 
 
 def _list_changed_files(old: Path, new: Path) -> Sequence[str]:

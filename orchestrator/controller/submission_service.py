@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 from msgspec import structs
 
@@ -24,7 +25,6 @@ from ripieno.orchestrator.controller.admission_control import (
     require_shared_storage,
 )
 from ripieno.orchestrator.controller.auth import Caller, Role
-from ripieno.orchestrator.controller.node_pools import get_resource_kind
 from ripieno.orchestrator.controller.parent_resolution import find_parents, resolve_references, sort_parents_first
 from ripieno.orchestrator.controller.ray_job_size import complete_ray_job
 from ripieno.orchestrator.controller.resource_request import RunResources, compute_run_resources
@@ -37,6 +37,7 @@ from ripieno.orchestrator.controller.run_submission import (
     lock_names,
     plan_changes,
     read_project,
+    require_same_unit,
     submit,
 )
 from ripieno.orchestrator.controller.uploaded_code_store import Packages
@@ -92,11 +93,9 @@ class SubmissionService(GuardedService):
                 )
             _, before = parse_submitted_spec(json.dumps(upgrade(entry.spec)).encode(), self._queue.state, None)
             changed = apply_resume_overrides(before, upgrade(entry.spec), request.overrides).data
-            data, spec = parse_submitted_spec(json.dumps(changed, default=str).encode(), self._queue.state, None)
+            data, spec = self._parse_spec(json.dumps(changed, default=str).encode(), None)
             demand = self._admit_demand(spec, caller.user, entry.account)
-            used, wanted = get_resource_kind(entry.kind), get_resource_kind(demand.kind)
-            if entry.served_s and used != wanted:
-                raise Refused(f"run {entry.run} is counted in {used} hours; to use {wanted}s, submit a new run")
+            require_same_unit(entry, demand)
             self._queue.change(entry.run, spec=data, **demand._asdict())
         return self._describer.describe(self._get_entry(request.run))
 
@@ -143,10 +142,7 @@ class SubmissionService(GuardedService):
         """Parse a request. Raises BadInput if the rules or the team's policy do not allow it."""
         is_remote = bool(request.package) or not caller.local
         tracking = self._tracking if is_remote else self._local_tracking
-        data, spec = parse_submitted_spec(request.spec, self._queue.state, tracking)
-        if spec.command is not None and spec.command.ray is not None:
-            completed = complete_ray_job(data, spec, self._queue)
-            data, spec = parse_submitted_spec(json.dumps(completed).encode(), self._queue.state, tracking)
+        data, spec = self._parse_spec(request.spec, tracking)
         require_free_name(request.run, spec, self._queue)
         if is_remote:
             require_shared_storage(spec)
@@ -170,6 +166,13 @@ class SubmissionService(GuardedService):
         )
         secrets = read_secrets(spec.environment.secrets, request.spec, request.secrets)
         return entry, Submission(sanitize_text(request.commit, MAX_SHOWN_CHARS), secrets)
+
+    def _parse_spec(self, text: bytes, tracking: str | None) -> tuple[dict[str, Any], Spec]:
+        data, spec = parse_submitted_spec(text, self._queue.state, tracking)
+        if spec.command is None or spec.command.ray is None:
+            return data, spec
+        completed = complete_ray_job(data, spec, self._queue)
+        return parse_submitted_spec(json.dumps(completed).encode(), self._queue.state, tracking)
 
     def _admit_spec(self, spec: Spec, caller: Caller) -> tuple[str, RunResources]:
         """Return the account to charge and the request as it is counted. Raises Refused."""

@@ -80,6 +80,27 @@ def test_a_resume_just_after_a_pause_stays_in_the_queue(failed, status):
     assert (code, failed.queue.get("a").wish) == (0, "run"), error
 
 
+def test_a_resubmission_gives_an_idle_run_the_resources_and_memory_keys_of_its_spec(failed):
+    (failed.queue.state / "a" / "journal").mkdir(parents=True)
+    spec = {**DIGITS, "train": {"workers": 2}}
+    failed.client.resume("a", overrides=["resources.per_worker.cpu=1.5", "train.micro_batch_size=4"])
+    failed.queue.change("a", status="failed")
+    with pytest.raises(Refused, match="different spec"):
+        failed.client.submit(spec, name="a", overrides=["train.epochs=7"])
+    failed.client.submit(spec, name="a", overrides=["evaluation_batch_size=2"])
+    entry = failed.queue.get("a")
+    assert (entry.status, entry.each) == ("waiting", 1)
+    assert (entry.spec["train"], entry.spec["evaluation_batch_size"]) == ({"workers": 2}, 2)
+
+
+def test_a_ray_job_keeps_room_for_its_entry_point(controlled):
+    job = {"args": ["true"], "ray": {"entrypoint_num_cpus": 2}}
+    controlled.client.submit({"command": job, "resources": {"per_worker": {"cpu": 2}}}, name="job")
+    controlled.queue.change("job", status="failed")
+    with pytest.raises(Refused, match="entry point"):
+        controlled.client.resume("job", overrides=["resources.per_worker.cpu=1"])
+
+
 def test_only_its_owner_changes_a_run(failed, tmp_path):
     failed.client.admit("ann").write(tmp_path / "ann.json")
     before = failed.queue.get("a")

@@ -43,7 +43,7 @@ def apply_resume_overrides(spec: Spec, data: Mapping[str, Any], overrides: Seque
         SpecInvalid: A value is invalid, or an override is of a key that cannot change.
     """
     settled = [override for override in overrides if not may_change(spec, _get_key(override))]
-    source = apply_overrides(Source(data), [override for override in overrides if override not in settled])
+    source = apply_overrides(Source(dict(data)), [override for override in overrides if override not in settled])
     _, broken = validate_fields(source)
     problems = [*source.problems, *broken]
     for override in settled:
@@ -74,6 +74,22 @@ def may_change(spec: Spec, key: str) -> bool:
         return True
     is_for_memory = keys[0] in MEMORY_KEYS or (keys[-1] == MICRO_BATCH and not {"model", "space"} & {*keys})
     return is_for_memory and _has_memory_keys(spec)
+
+
+def drop_changeable(spec: Spec, data: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Return a spec's data without the keys that a resume may change, and without the options that they leave empty."""
+    kept: dict[str, Any] = {}
+    for name, value in data.items():
+        key = f"{prefix}{name}"
+        if key == "then":
+            kept[name] = [drop_changeable(spec, stage, f"then.{number}.") for number, stage in enumerate(value)]
+        elif may_change(spec, key):
+            continue
+        elif not isinstance(value, Mapping) or not value:
+            kept[name] = value
+        elif (inner := drop_changeable(spec, value, f"{key}.")) or not prefix:
+            kept[name] = inner
+    return kept
 
 
 def _get_key(override: str) -> str:
