@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import os
 import secrets
 import warnings
@@ -18,6 +17,7 @@ import ray
 
 from ripieno._shared.machine_size import measure_machine
 from ripieno.cluster.launchers.errors import ImageUnusable, NoCluster, StartFailed, TokenRefused, VersionUnsupported
+from ripieno.cluster.launchers.ray_log_file import log_ray_to_file
 from ripieno.cluster.launchers.ray_queries import keep_sigterm_handler, reload_ray_settings, require_head
 from ripieno.cluster.runtime_environment import PRIVATE_RAY_ENV, RunEnvironment
 from ripieno.cluster.shared_memory import SharedFolder
@@ -81,16 +81,14 @@ def connect_to_ray(
         raise ImageUnusable(
             environment.image, "the local Ray instance that Ripieno starts by default cannot run containers"
         )
-    logging.getLogger("ray._private.worker").addFilter(_filter_sigterm_warning)
     warnings.filterwarnings("ignore", "Tip: In future versions of Ray", FutureWarning)
     reload_ray_settings()
     with ExitStack() as stack:
+        stack.enter_context(log_ray_to_file())
         _is_own_connection.set()
         stack.callback(_is_own_connection.clear)
         if address is None:
             os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-            # it warns that token authentication is on
-            logging.getLogger("ray._private.authentication").setLevel(logging.ERROR)
             stack.enter_context(_start_private_instance(cpus, actors, runs_user_tasks=runs_user_tasks))
         else:
             if address != "auto":
@@ -172,11 +170,6 @@ def _make_private_folder() -> Iterator[str]:
             yield str(folder / "r")
         finally:
             reload_ray_settings()
-
-
-def _filter_sigterm_warning(record: logging.LogRecord) -> bool:
-    """Filter out Ray's warning that it cannot install its SIGTERM handler."""
-    return "SIGTERM handler" not in str(record.msg)
 
 
 def _init(address: str, **options: Any) -> None:

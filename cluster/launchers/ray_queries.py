@@ -27,6 +27,7 @@ from ripieno.cluster.launchers.cluster_load import ClusterLoad, NodeLoad
 from ripieno.cluster.launchers.cluster_state import PLANNED_DEATHS, ClusterState, NodeState, parse_resources
 from ripieno.cluster.launchers.errors import NoCluster, VersionUnsupported
 from ripieno.cluster.launchers.launcher_interface import ResourceRequest
+from ripieno.cluster.launchers.ray_log_file import log_ray_to_file
 
 OLDEST_RAY = "2.53"
 CONNECT_TIMEOUT_S = 3.0
@@ -96,7 +97,7 @@ def read_cluster(address: str, owner: str = "") -> ClusterState:
     if not ray.is_initialized():
         require_listener(address)
         try:
-            with keep_sigterm_handler():
+            with keep_sigterm_handler(), log_ray_to_file():
                 ray.init(address, configure_logging=False, log_to_driver=False)
         except Exception as error:  # Ray raises a plain Exception on a timeout
             raise NoCluster(address, str(error)) from error

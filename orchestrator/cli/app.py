@@ -32,6 +32,7 @@ from ripieno.orchestrator.cli.external_program_arguments import (
 )
 from ripieno.orchestrator.cli.federated_site_commands import certs, site
 from ripieno.orchestrator.cli.help_examples import PlainSwitchGroup, complete_help
+from ripieno.orchestrator.cli.help_panels import arrange_commands
 from ripieno.orchestrator.cli.json_output import print_text_or_json
 from ripieno.orchestrator.cli.logs_command import logs
 from ripieno.orchestrator.cli.lr_range_test import range_test
@@ -76,7 +77,6 @@ if TYPE_CHECKING:
     NamedRunner: TypeAlias = Callable[[Spec, str | None], Outcome]
 
 EXIT_CODES = {"done": 0, "failed": 1, "interrupted": 130}
-QUEUE_PANEL, SITES_PANEL = "Controller and job queue", "Federated sites"
 LINUX_COMMANDS = ("run", "predict", "merge", "range-test", "simulate", "restore", "site")
 OVERRIDE_WITHOUT_SET = re.compile(r"extra argument.*?\(([\w.]+=\S*?)[ )]")
 Template = Literal["train", "federate", "search", "merge", "gpt"]
@@ -84,6 +84,10 @@ Template = Literal["train", "federate", "search", "merge", "gpt"]
 
 class Commands(PlainSwitchGroup):
     """Command group that turns expected errors into a message and an exit code."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        self.commands = arrange_commands(self.commands)
 
     def invoke(self, ctx: typer.Context) -> Any:  # type: ignore[override]  # typer's vendored click is private
         """Run the selected command."""
@@ -262,7 +266,7 @@ def _debug(source: SpecInput, location: Location, name: str | None, show: Output
 
     spec = check_for_debugging(source)
     remember_state_folder(Path(spec.state))
-    watch = partial(run_in_foreground, show=show, live=False)
+    watch = partial(run_in_foreground, show=show, live=False, is_stage=bool(spec.then))
     return _finish_output(spec, debug_run(spec, location, name=name, resume=resume, watch=watch), show)
 
 
@@ -313,9 +317,8 @@ def _start_or_resume(
     from ripieno.orchestrator.runs.lifecycle.start_and_resume import launch_run
 
     location.warn()
-    return _finish_output(
-        spec, launch_run(spec, prestart, name=name, watch=partial(run_in_foreground, show=show)), show
-    )
+    watch = partial(run_in_foreground, show=show, is_stage=bool(spec.then))
+    return _finish_output(spec, launch_run(spec, prestart, name=name, watch=watch), show)
 
 
 @app.command()
@@ -519,7 +522,7 @@ def doctor(
 app.command(context_settings={"help_option_names": ["-h", "--help"]})(merge)
 app.command("range-test")(range_test)
 app.command()(simulate)
-app.command(cls=TrailingCommand, rich_help_panel=QUEUE_PANEL)(submit)
+app.command(cls=TrailingCommand)(submit)
 for command in (
     queue_commands.watch,
     queue_commands.pause,
@@ -527,12 +530,12 @@ for command in (
     queue_commands.access,
     admin_commands.usage,
 ):
-    app.command(rich_help_panel=QUEUE_PANEL)(command)
+    app.command()(command)
 # Unknown options are accepted, because a negative priority looks like one.
-app.command(context_settings={"ignore_unknown_options": True}, rich_help_panel=QUEUE_PANEL)(queue_commands.priority)
-app.add_typer(service, name="controller", rich_help_panel=QUEUE_PANEL)
-app.add_typer(certs, name="certs", rich_help_panel=SITES_PANEL)
-app.add_typer(site, name="site", rich_help_panel=SITES_PANEL)
+app.command(context_settings={"ignore_unknown_options": True})(queue_commands.priority)
+app.add_typer(service, name="controller")
+app.add_typer(certs, name="certs")
+app.add_typer(site, name="site")
 
 track = typer.Typer(no_args_is_help=True, help="Manage MLflow tracking.")
 app.add_typer(track, name="track")
@@ -582,7 +585,8 @@ def _resume_run(run: RecordedRun, prestart: Prestart, show: OutputMode) -> Outco
     from ripieno.orchestrator.runs.lifecycle.start_and_resume import resume_run
 
     log_to_stderr("warning")  # keep early log lines out of --json output
-    return _finish_output(run.spec, resume_run(run, prestart, watch=partial(run_in_foreground, show=show)), show)
+    watch = partial(run_in_foreground, show=show, is_stage=bool(run.spec.then))
+    return _finish_output(run.spec, resume_run(run, prestart, watch=watch), show)
 
 
 def _finish_output(spec: Spec, outcome: Outcome, show: OutputMode) -> Outcome:

@@ -20,6 +20,7 @@ from ripieno.orchestrator.runs.spec_summary import summarize_spec
 from ripieno.orchestrator.runs.terminal import open_json_view, open_plain_view, open_terminal_view, text_and_json_output
 from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.runtime.workers.command_clock import take_waited_s
 from ripieno.orchestrator.spec import Spec
 
 if TYPE_CHECKING:
@@ -29,10 +30,13 @@ OutputMode: TypeAlias = Literal["people", "json", "quiet"]
 """Output mode: human-readable, JSON lines, or only the run's name."""
 
 
-def run_in_foreground(spec: Spec, runner: Runner, *, show: OutputMode, live: bool = True) -> Outcome:
+def run_in_foreground(
+    spec: Spec, runner: Runner, *, show: OutputMode, live: bool = True, is_stage: bool = False
+) -> Outcome:
     """Execute a run while showing its progress, then print its summary.
 
     Progress is a block in a terminal if `live`, and otherwise plain lines. The other modes print JSON or nothing.
+    A chain's stage has no summary, because the chain's follows.
     """
     console = Console(highlight=False, markup=False)
     if show == "json":
@@ -48,7 +52,8 @@ def run_in_foreground(spec: Spec, runner: Runner, *, show: OutputMode, live: boo
         with _announce_interrupts(spec) as stop, open_plain_view(sys.stdout, get_verb(spec).goal(spec)) as view:
             log_to_stderr("info", view.read_clock)
             outcome = runner([view], stop)
-    print_outcome(outcome, show)
+    if not is_stage:
+        print_outcome(outcome, show)
     return outcome
 
 
@@ -61,7 +66,7 @@ def print_outcome(outcome: Outcome, show: OutputMode) -> None:
             print(outcome.reason, file=sys.stderr)
         print(outcome.run)
     else:
-        print_blocks("", render_outcome(outcome))
+        print_blocks("", render_outcome(outcome, waited_s=take_waited_s()))
 
 
 def _run_with_terminal_view(spec: Spec, runner: Runner, console: Console) -> Outcome:

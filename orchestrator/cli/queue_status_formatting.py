@@ -79,6 +79,7 @@ def render_submitted(
 
 def render_finished(run: SubmittedRun, folder: Path, extra_rows: Sequence[tuple[str, str]] = ()) -> RenderableType:
     """Render a finished run's outcome, files and suggested commands. `extra_rows` holds extra rows."""
+    waited_s = max(run.since_s - run.submitted_s, 0.0)
     resume_command = [] if run.status is Status.DONE else [("resume {}", "resume")]
     commands = build_commands(folder, [*resume_command, ("logs {}", "logs")])
     if run.outcome is None:
@@ -87,14 +88,15 @@ def render_finished(run: SubmittedRun, folder: Path, extra_rows: Sequence[tuple[
             render_heading(run.run, run.status), "", render_pairs([*why, *extra_rows]), "", render_commands(commands)
         )
     if folder.exists():
-        return render_outcome(run.outcome, extra_rows, status=run.status)
+        return render_outcome(run.outcome, extra_rows, status=run.status, waited_s=waited_s)
     if run.outcome.model_file is not None:
         commands[:0] = build_commands(folder, [("download {} FOLDER", "model"), ("report {}", "report")])
     elif "command" in run.spec:
         commands[:0] = build_commands(folder, [("files {}", "list outputs"), ("download {} FOLDER", "outputs")])
     if run.outcome.tracking_uri.startswith("http"):
         commands.insert(0, (run.outcome.tracking_uri, "curves"))
-    return render_outcome(run.outcome, [("files", "on the controller's machine"), *extra_rows], commands, run.status)
+    rows = [("files", "on the controller's machine"), *extra_rows]
+    return render_outcome(run.outcome, rows, commands, run.status, waited_s=waited_s)
 
 
 def explain_status(run: SubmittedRun) -> str:

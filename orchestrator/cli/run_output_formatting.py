@@ -22,10 +22,13 @@ from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import DEFAULT_STATE
 from ripieno.orchestrator.runs.replay.run_status import Run, find_metric_name
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import NODES_FINISHED
+from ripieno.orchestrator.runtime.summary.chain_summary import list_stage_runs
 from ripieno.orchestrator.runtime.summary.late_worker_results import compute_quantiles
 from ripieno.orchestrator.runtime.summary.run_outcome_types import (
     EXIT_CODE,
     MAX_WORKERS_SHOWN,
+    STAGES,
+    SUBJECT_ROW,
     Faults,
     Outcome,
     Plan,
@@ -71,6 +74,8 @@ def render_outcome(
     extra_rows: Sequence[tuple[str, str]] = (),
     commands: Sequence[tuple[str, str]] | None = None,
     status: str = "",
+    *,
+    waited_s: float | None = None,
 ) -> RenderableType:
     """Render a run's outcome, files and suggested commands.
 
@@ -78,9 +83,11 @@ def render_outcome(
         extra_rows: Extra (label, value) rows.
         commands: (command, label) pairs. Default: those for a run whose files are on this machine.
         status: The run's status, such as "cancelled". Default: the outcome's.
+        waited_s: The time that the user has waited, if known. The run's own time lacks start-up, queueing and saving.
     """
     head = render_heading(outcome.run, status or outcome.outcome, _format_extent(outcome))
-    head.append(format_duration(outcome.elapsed_s))
+    run_time = format_duration(outcome.elapsed_s)
+    head.append(run_time if waited_s is None else f"{format_duration(waited_s)} (run time {run_time})")
     rows = [
         ("training loss" if name == "loss" else name.replace("_", " "), f"{outcome.metrics[name]:.4g}")
         for name in sorted(outcome.metrics, key=rank_metric)
@@ -89,14 +96,15 @@ def render_outcome(
     counts_trials = "trials" in own_rows or "trials so far" in dict(extra_rows)  # by status, and more recently
     replaced = {*own_rows, *(["stopped early"] if counts_trials else ())}
     rows = [(label, value) for label, value in rows if label not in replaced]
+    rows[:0] = [row for row in outcome.rows if row[0] == SUBJECT_ROW]
     if outcome.time_saved is not None:
         rows.append(("time saved", _format_time_saved(outcome.time_saved)))
     if outcome.waiting is not None:
         rows.extend(list_waiting_rows(outcome.waiting))
-    rows.extend(outcome.rows)
+    rows.extend(row for row in outcome.rows if row[0] != SUBJECT_ROW)
     if outcome.speed:
         rows.append(("speed", _format_speed(outcome.speed)))
-    if outcome.rounds or outcome.workers:
+    if (outcome.rounds or outcome.workers) and not _is_chain(outcome):
         rows.append(("goodput", _format_goodput(outcome)))
     rows.extend(_list_fault_rows(outcome.faults))
     if outcome.peak_memory_bytes:
@@ -106,7 +114,8 @@ def render_outcome(
         rows.append(("memory", memory))
     if outcome.model_file is not None:
         rows.append(("model", f"{_shorten_path(outcome.model_file)} (sha256 {outcome.weights_sha256[:12]}…)"))
-    rows.append(("journal", _shorten_path(RunFolder(outcome.folder).journal)))
+    if not _is_chain(outcome):
+        rows.append(("journal", _shorten_path(RunFolder(outcome.folder).journal)))
     if outcome.mlflow_run_id:
         rows.append(("MLflow", f"run {outcome.mlflow_run_id}"))
     why: list[RenderableType] = [Text(outcome.reason), ""] if outcome.reason else []
@@ -311,6 +320,10 @@ def format_mlflow_command(outcome: Outcome) -> str:
     return outcome.tracking_uri
 
 
+def _is_chain(outcome: Outcome) -> bool:
+    return outcome.unit.endswith(STAGES)
+
+
 def _format_extent(outcome: Outcome) -> str:
     """Format the run's progress. The last round may overshoot the total, which is not shown.
 
@@ -411,6 +424,8 @@ def _suggest_commands(outcome: Outcome) -> Sequence[tuple[str, str]]:
     if outcome.unregistered:
         return [*commands, *build_commands(outcome.folder, [("track sync {}", "register")])]
     verbs = [("show {} --why", "decisions")]
+    if stages := list_stage_runs(outcome.rows):
+        verbs = [(f"show {stages[-1]}", "a stage")]
     retry = ("submit --name {} …" if _is_uploaded() else "resume {}", "after a fix")  # a resume keeps the upload
     if EXIT_CODE in outcome.tags:  # a command has no rounds to explain and no weights to reproduce
         verbs = [*([retry] if outcome.exit_code else []), ("logs {}", "output")]

@@ -19,8 +19,10 @@ def summarize_spec(spec: Spec) -> str:
         return format_task(spec.model_dump())
     if spec.searches_objective:
         return f"search {format_task(spec.model_dump())} · {dict(get_verb(spec).describe(spec))['search']}"
-    verbs = ", then ".join([spec.verb, *(stage.verb for stage in spec.then)])
+    verbs = ", then ".join(["federate" if spec.federate else spec.verb, *(stage.verb for stage in spec.then)])
     settings = [] if spec.then else get_verb(spec).describe(spec)
+    if spec.search is not None:
+        settings = [("", text) for label, text in settings if label == "search"]
     return " · ".join(
         [f"{verbs} {spec.task.rpartition(':')[2] or 'files'}", *(f"{name} {value}".strip() for name, value in settings)]
     )

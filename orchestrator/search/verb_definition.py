@@ -18,7 +18,7 @@ from ripieno.orchestrator.engine.spaces.trial_score import is_clearly_worse, to_
 from ripieno.orchestrator.runtime.models.trial_table_rows import TrialRow, format_config_value
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.runtime.summary.run_outcome_types import SUBJECT_ROW, Outcome
 from ripieno.orchestrator.runtime.verb.initial_weights import locate_start, resolve_start
 from ripieno.orchestrator.runtime.verb.run_profile import RunProfile
 from ripieno.orchestrator.runtime.verb.verb_interface import Verb
@@ -193,6 +193,7 @@ def _write_results(finished: FinishedRun) -> Results:
         children=kept.children,
         tags=tags,
         rows=[
+            (SUBJECT_ROW, _describe_saved_model(finished.spec, trials)),
             *_summarize_trials(trials, rows, get_unit(finished.spec)),
             *summarize_failed_leaders(leaders),
             *kept.rows,
@@ -246,6 +247,22 @@ def _write_table(finished: FinishedRun, trials: TrialSearch) -> Pairs:
     return rows
 
 
+def _describe_saved_model(spec: Spec, trials: TrialSearch) -> str:
+    from ripieno.orchestrator.search.federated.table_notes import find_federation
+
+    chosen, seeds = trials.chosen, trials.settings.seeds
+    text = f"trial {chosen.trial}"
+    if trials.settings.plan.folds:
+        is_refit = any(run.weights for run in trials.confirmation.runs)
+        text += ", trained on all folds" if is_refit else ", in its first fold"
+    elif chosen.confirmed:
+        text += f", retrained (the best of {seeds} runs)" if seeds > 1 else ", retrained"
+    federate = spec.federate and find_federation(spec.federate, chosen.config)
+    if federate and federate.aggregation.rule.uses_proxy and not federate.personal:
+        text += ", whose server was fitted to validation data"
+    return text
+
+
 def _summarize_trials(trials: TrialSearch, rows: Sequence[TrialRow], unit: str) -> Pairs:
     """Summarize the trials as (label, text) rows."""
     statuses: dict[str, int] = {}
@@ -256,15 +273,11 @@ def _summarize_trials(trials: TrialSearch, rows: Sequence[TrialRow], unit: str) 
     counts = ", ".join(f"{count} {status}" for status, count in sorted(statuses.items()))
     found = len(trials.candidates)
     note = f" the {found} usable configurations" if 0 < found < trials.settings.top else ""
-    confirmation = f", and {format_amount(confirming)} to confirm{note}"
+    confirmation = f", and {format_amount(confirming)} to confirm{note}" if confirming else ""
     chosen, plan = trials.chosen, trials.settings.plan
     confirmed = f", mean of {trials.settings.seeds} runs from scratch" if chosen.confirmed else ""
     if plan.folds:
-        refit = any(run.weights for run in trials.confirmation.runs)
-        confirmed = (
-            f", mean of {plan.folds} folds; the model "
-            f"{'trained on all folds' if refit else 'is that of the first fold'}"
-        )
+        confirmed = f", mean of {plan.folds} folds"
     ended = f"; ended by {trials.ended_by}" if trials.ended_by else ""
     return [
         ("trials", f"{len(rows)}: {counts}{ended}"),
@@ -274,7 +287,7 @@ def _summarize_trials(trials: TrialSearch, rows: Sequence[TrialRow], unit: str) 
             "training",
             f"{format_progress(spent, full_epochs * len(rows), unit)} that full trials would take{confirmation}",
         ),
-        ("chosen", f"trial {chosen.trial}, {plan.metric} {plan.to_metric(chosen.score):.4g}{confirmed}"),
+        ("chosen", f"trial {chosen.trial}, validation {plan.metric} {plan.to_metric(chosen.score):.4g}{confirmed}"),
         ("", format_config(chosen.config)),
         *summarize_front(rows, plan.metric),
     ]

@@ -103,7 +103,7 @@ def test_trained_parents_are_merged_by_every_method_and_the_best_is_saved(tmp_pa
     printed = dict(outcome.rows)
     assert printed["before"].startswith("parent ")
     assert printed["after"].startswith(f"{chosen['label']}: validation loss ")
-    assert printed[""].startswith("the merged model is ")
+    assert printed["verdict"].startswith("the merged model is ")
 
 
 def test_every_pool_gives_the_same_model(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from ripieno._shared import state_home
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, write_durably
 from ripieno.orchestrator.engine.storage.uris import require_path
@@ -140,5 +141,5 @@ def _get_list_path() -> Path:
 
 def get_state_home() -> Path:
     """Return the folder for this user's state that belongs to no run."""
-    base = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state"
-    return require_path("XDG_STATE_HOME", base) / "ripieno"
+    require_path(state_home.VARIABLE, os.environ.get(state_home.VARIABLE, ""))
+    return state_home.find_state_home()

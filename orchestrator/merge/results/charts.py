@@ -35,7 +35,10 @@ def chart_candidates(table: pa.Table) -> Iterator[Chart]:
         Series([row["value"] for row in rows], list(range(len(rows))), color=colors, kind="dots"),
     ]
     title = next((f"chosen: {row['label']}" for row in candidates if row["best"]), "sources and candidates")
-    caption = "merged models are blue, the chosen one is red, and the input models are gray"
+    caption = (
+        "merged models are blue, the chosen one is red, and the sources are gray; "
+        "fitted weights are scored on samples held out from fitting"
+    )
     x = f"{metadata.get('metric', 'value')} on validation data"
     yield Chart(title, caption, data, x, y_ticks=[row["label"] for row in rows], height=140 + 22 * len(rows))
 

@@ -27,13 +27,17 @@ from ripieno.orchestrator.runtime.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.runtime.result_files.model_lineage import Lineage, LocatedRun, build_lineage
 from ripieno.orchestrator.runtime.result_files.png_charts import draw_charts
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
+from ripieno.orchestrator.runtime.summary.run_outcome_types import SUBJECT_ROW
 from ripieno.orchestrator.spec.merge_section import SourceFile
-from ripieno.orchestrator.text_formatting import format_metric
+from ripieno.orchestrator.text_formatting import format_metric, format_number
 from ripieno.trainers import fingerprint
 from ripieno.trainers.training.checkpoint_alignment import ORIGIN
 
 MAX_CANDIDATES_SHOWN = 12
 """Maximum number of candidates printed, best first. The table has all of them."""
+
+OUT_OF_FOLD = "on samples held out from fitting"
+"""The remark on a value that differs from the model's metric on the whole validation split."""
 
 AVERAGING_METHODS = frozenset({"uniform", "greedy_soup", "git_re_basin"})
 """Methods whose candidates are the mean of their sources."""
@@ -137,10 +141,13 @@ def _summarize(
     candidates = sorted((row for row in rows if row.kind == "candidate"), key=lambda row: -selection.score(row.value))
     shown = min(MAX_CANDIDATES_SHOWN, sum(row.judged for row in candidates))
     left_out = len(candidates) - shown
-    listed = [
-        ("candidates" if not number else "", f"{row.value:.4g} {row.label}" + (f": {row.note}" if row.note else ""))
-        for number, row in enumerate(candidates[:shown])
-    ]
+    listed = []
+    if len(candidates) > 1:
+        is_cross_fitted = any(entry.cross_fitted for entry in strategy.candidates)
+        listed.append(("candidates", f"by validation {selection.metric}" + f", {OUT_OF_FOLD}" * is_cross_fitted))
+        listed += [
+            ("", f"{row.value:.4g} {row.label}" + (f": {row.note}" if row.note else "")) for row in candidates[:shown]
+        ]
     overflow = [("", f"and {left_out} more in results/candidates.arrow")] if left_out > 0 else []
     compared = {SOURCE_ROW: source, "equal weights": strategy.equal_weights, CHOSEN_ROW: chosen}
     remarks = {SOURCE_ROW: " (the best source)"}
@@ -151,27 +158,35 @@ def _summarize(
     ]
     failure = strategy.state.equal_weights_failure
     return [
+        (SUBJECT_ROW, _describe_chosen(chosen, with_note=not listed)),
         *listed,
         *overflow,
         *ends,
         *([("warning", f"equal weights are left out, because {failure}")] if failure else []),
-        *_describe_flips(flips, source),
+        *_describe_flips(flips),
         *_suggest_equal_weights(strategy, chosen),
         *_describe_cost(chosen),
-        ("", _format_verdict(strategy, chosen, selection)),
+        ("verdict", _format_verdict(strategy, source, chosen, selection)),
     ]
 
 
-def _format_verdict(strategy: MergeStrategy, chosen: MergeEntry, selection: SelectionMetric) -> str:
+def _describe_chosen(chosen: MergeEntry, *, with_note: bool) -> str:
+    note = f" ({chosen.note})" if chosen.note and with_note else ""
+    is_fitted = chosen.cross_fitted and chosen.recipe != "best_source" and not chosen.has_equal_weights
+    return chosen.label + note + (", fitted to the validation data" if is_fitted else "")
+
+
+def _format_verdict(strategy: MergeStrategy, source: MergeEntry, chosen: MergeEntry, selection: SelectionMetric) -> str:
     if chosen.recipe == "best_source":
-        return "no merged model is better on held-out validation data, so the result is the best input model"
+        return "no merged model is better on held-out validation data, so the result is the best source"
     if chosen.recipe == "greedy_soup" and len(chosen.members) == 1:
         return _describe_single_soup(strategy, chosen)
     comparison = "better than" if strategy.is_better else "no better than"
-    split_name = "validation data"
-    if chosen.cross_fitted:  # the verdict uses held-out folds, not the metrics shown above
-        split_name = f"held-out {split_name} ({format_metric(selection.metric, chosen.value(selection.metric))})"
-    return f"the merged model is {comparison} the best input model on {split_name}"
+    ours = format_metric(f"validation {selection.metric}", chosen.value(selection.metric))
+    if chosen.cross_fitted:
+        ours += f" {OUT_OF_FOLD}"
+    theirs = format_number(source.value(selection.metric))
+    return f"the merged model is {comparison} the best source: {ours}, against {theirs}"
 
 
 def _describe_single_soup(strategy: MergeStrategy, soup: MergeEntry) -> str:
@@ -204,10 +219,10 @@ def _suggest_equal_weights(strategy: MergeStrategy, chosen: MergeEntry) -> Pairs
     return [("", f"equal weights score better on validation data; to let the run choose them, {fix}")]
 
 
-def _describe_flips(flips: Flips | None, source: MergeEntry) -> Pairs:
+def _describe_flips(flips: Flips | None) -> Pairs:
     if flips is None or flips == (0, 0):
         return []
-    fixed = f"compared with {source.label}, the merged model is newly right on {flips.gained:.1%} of the test samples"
+    fixed = f"the merged model is newly right on {flips.gained:.1%} of the test samples"
     return [("", f"{fixed} and newly wrong on {flips.lost:.1%}")]
 
 

@@ -12,6 +12,9 @@ from ripieno.orchestrator.runtime.result_files.chart_types import Chart, Heatmap
 MAX_UNIT_TICKS = 12
 """On longer axes, Plotly's own ticks are integers."""
 
+AXIS_MARGIN = 0.07
+"""The room for the outer titles of parallel coordinates, as a fraction of the distance between those axes."""
+
 
 def convert_chart(chart: Chart, *, webgl: bool = True) -> dict[str, Any]:
     """Return the figure's `data` and `layout`. Plotly's WebGL charts need `eval`, which the web UI forbids."""
@@ -38,7 +41,7 @@ def _build_figure(chart: Chart) -> dict[str, Any]:
         x["minorloglabels"] = "complete"  # 2k instead of 2
     layout = {"xaxis": x, "yaxis": y, "height": chart.height}
     if isinstance(chart.data, Parallel):
-        return {"data": [_convert_parallel(chart.data)], "layout": layout | {"margin": {"t": 45, "r": 45}}}
+        return {"data": [_convert_parallel(chart.data)], "layout": layout | {"margin": {"t": 45, "l": 70, "r": 70}}}
     if isinstance(chart.data, Heatmap):
         x["showticklabels"] = chart.data.x != chart.data.y
         if len(chart.data.x) <= MAX_UNIT_TICKS and all(isinstance(column, int) for column in chart.data.x):
@@ -124,6 +127,8 @@ def _draw_parallel_lines(parallel: Parallel, height: int) -> dict[str, Any]:
         style = {"color": f"${color}", "width": 3 if len(lines) == 1 else 1}
         data.append({**points, "mode": "lines", "line": style, "hoverinfo": "skip"})
     x = {"tickvals": numbers, "ticktext": list(parallel.axes), "side": "top", "gridcolor": "$gray", "zeroline": False}
+    x["ticklabeloverflow"] = "allow"  # by default, Plotly hides a title that is wider than the margin
+    x["range"] = [-AXIS_MARGIN * numbers[-1], (1 + AXIS_MARGIN) * numbers[-1]]
     layout = {"xaxis": x, "yaxis": {"visible": False}, "annotations": labels, "margin": {"l": 10, "b": 10}}
     return {"data": data, "layout": layout | {"height": height}}
 

@@ -16,6 +16,7 @@ from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import (
     build_run_charts,
     chart_learning,
     collect_details,
+    describe_saved_model,
     load_run_tables,
     select_headline_metrics,
 )
@@ -45,6 +46,7 @@ def write_report(title: str, summaries: Mapping[Path, str], file: Path, *, compa
             folder.name if len(summaries) > 1 else "",
             f"{run.verb} {run.spec.get('task', '')}".rstrip() + f", {run.status}",
         )
+        text = ". ".join(filter(None, [text, describe_saved_model(run)]))
         tables = load_run_tables(run)
         charts = build_run_charts(run, history, tables, with_learning=not compared)
         parts.append(

@@ -29,11 +29,13 @@ from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runs.statistics.timing_charts import chart_rounds
 from ripieno.orchestrator.runtime.models.stored_trials import read_stored_trials
 from ripieno.orchestrator.runtime.models.trial_table_rows import TRIALS
+from ripieno.orchestrator.runtime.result_files.arrow_tables import read_metadata
 from ripieno.orchestrator.runtime.result_files.chart_types import PALETTE, TIME, Chart, Heatmap, Series
 from ripieno.orchestrator.runtime.strategy.worker_metric_aggregation import HOOK_PREFIXES
 from ripieno.orchestrator.runtime.summary.late_worker_results import Verdict
+from ripieno.orchestrator.runtime.summary.run_outcome_types import SUBJECT_ROW
 from ripieno.orchestrator.search.federated.comparison_table import chart_curves
-from ripieno.orchestrator.search.results.charts import TrialCharts, chart_importance, chart_policy
+from ripieno.orchestrator.search.results.charts import LEADING, TrialCharts, chart_importance, chart_policy
 from ripieno.orchestrator.text_formatting import format_duration, rank_metric
 
 SINGLE_MODEL_VERBS = ("train", "federate")
@@ -77,11 +79,28 @@ def load_run_tables(run: Run) -> Mapping[str, pa.Table]:
     tables: Mapping[str, pa.Table] = {}
     with suppress(OSError, pa.ArrowInvalid):
         tables = load_tables(files.results) if run.status in ("done", "failed") else {}
-    if not run.spec.get("search") or TRIALS in tables:
+    if not run.spec.get("search"):
         return tables
     with suppress(UnsupportedRelease):
-        return {**tables, TRIALS: replace(read_stored_trials(files), has_results=False).table}
+        trials = tables[TRIALS] if TRIALS in tables else replace(read_stored_trials(files), has_results=False).table
+        return {**tables, TRIALS: _label_trials(trials, run)}
     return tables
+
+
+def _label_trials(table: pa.Table, run: Run) -> pa.Table:
+    """Add the metadata that `TrialCharts` needs to name the split and the highlighted trial."""
+    metadata = dict(read_metadata(table))
+    if _is_task_search(run):
+        metadata["split"] = "validation"
+    if run.outcome and (chosen := run.outcome.tags.get("ripieno.chosen_trial")):
+        metadata.setdefault("chosen", chosen)
+    if "chosen" not in metadata and run.status != "done":
+        metadata["role"] = LEADING
+    return table.replace_schema_metadata(metadata)
+
+
+def _is_task_search(run: Run) -> bool:
+    return bool(run.spec.get("search") and run.spec.get("task"))
 
 
 def build_run_charts(
@@ -120,14 +139,24 @@ def select_headline_metrics(run: Run, history: History) -> Mapping[str, str]:
     """Return the headline metrics: those of the final model, or else the latest."""
     metrics = run.metrics or history.summary.metrics
     evaluated = sorted((name for name in metrics if name.startswith(EVALUATION_PREFIXES)), key=rank_metric)
-    values = {name.replace("_", " "): f"{metrics[name]:.4g}" for name in evaluated[:MAX_HEADLINE_METRICS]}
+    owner = ""
+    if _is_task_search(run):
+        owner, metric = "saved model's ", run.spec["search"].get("metric")
+        evaluated = [name for name in evaluated if name.partition("_")[2] == metric] or evaluated
+    values = {owner + name.replace("_", " "): f"{metrics[name]:.4g}" for name in evaluated[:MAX_HEADLINE_METRICS]}
     elapsed_s = run.outcome.elapsed_s if run.outcome else history.summary.elapsed_s
     saved = run.outcome.time_saved if run.outcome else None
     if saved is not None and saved.actual_s < saved.same_data_s:
         values["time saved by backup workers"] = f"{1 - saved.actual_s / saved.same_data_s:.0%}"
     count = history.summary.metrics.get("round", history.summary.rounds)  # a federation counts model versions
     rounds = {"rounds": f"{count:,.0f}"} if count and run.verb in SINGLE_MODEL_VERBS else {}
-    return {**values, **rounds, "time": format_duration(elapsed_s)}
+    return {**values, **rounds, "run time": format_duration(elapsed_s)}
+
+
+def describe_saved_model(run: Run) -> str:
+    """Return a sentence that names the model of the headline metrics, or "" if the run had only one."""
+    subject = dict(run.outcome.rows).get(SUBJECT_ROW) if run.outcome else None
+    return f"Saved model: {subject}" if subject else ""
 
 
 def collect_details(run: Run, words: str) -> Mapping[str, str]:

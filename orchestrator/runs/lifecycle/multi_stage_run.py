@@ -29,16 +29,16 @@ from ripieno.orchestrator.runs.lifecycle.run_lifecycle import complete_done_run
 from ripieno.orchestrator.runs.replay.stored_run_reader import read_replayable
 from ripieno.orchestrator.runs.verb_registry import list_used_splits
 from ripieno.orchestrator.runtime.models.previous_stage_artifacts import resolve_previous
+from ripieno.orchestrator.runtime.summary.chain_summary import summarize_chain
 from ripieno.orchestrator.runtime.summary.registration_outcome import apply_registration, apply_stage_registrations
 from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome, save_outcome
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.runtime.summary.run_outcome_types import STAGES, Outcome
 from ripieno.orchestrator.runtime.user_code.kept_code import keep_new_code, keep_resumed_code
 from ripieno.orchestrator.runtime.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import find_model_stage, list_stage_names, resolve_stage
 from ripieno.orchestrator.spec.shared_sections import Resources
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
-from ripieno.orchestrator.text_formatting import format_metric
 from ripieno.orchestrator.tracking import FinalRecord, ParentRun, Tracker, load_final
 from ripieno.orchestrator.tracking.failure_tags import FAILURE_TAGS
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
@@ -157,14 +157,14 @@ def _run_stages(
             metrics=trained.metrics,
             rounds=sum(outcome.rounds for outcome in outcomes),
             done=float(sum(outcome.outcome == "done" for outcome in outcomes)),
-            unit=f"of {1 + len(spec.then)} stages",
+            unit=f"of {1 + len(spec.then)} {STAGES}",
             elapsed_s=sum(outcome.elapsed_s for outcome in outcomes),
             goodput=last.goodput,
             weights_sha256=saved.weights_sha256,
             model_file=saved.model_file,
             tracking_uri=redact_credentials(spec.tracking_uri(files.state)) if report else "",
             mlflow_run_id=(report.mlflow_run_id or "") if report else "",
-            rows=tuple((f"stage {number}", _summarize_stage(stage)) for number, stage in enumerate(outcomes, start=1)),
+            rows=summarize_chain(outcomes, trained),
         )
         outcome = apply_stage_registrations(outcome, reported)
         save_outcome(outcome)
@@ -177,15 +177,3 @@ def _build_stage_spec(spec: Spec, number: int, before: Sequence[Outcome]) -> Spe
         return spec.model_copy(update={"then": []})
     assert before[-1].model_file is not None
     return resolve_stage(spec, number, before[-1].run, read_model_arguments(before[-1].model_file))
-
-
-def _summarize_stage(stage: Outcome) -> str:
-    early = ["stopped early"] if stage.tags.get("ripieno.stopped_early") == "true" else []
-    metrics = [format_metric(name, value) for name, value in stage.metrics.items() if name.startswith("test_")]
-    if ratio := stage.tags.get("ripieno.compression_ratio"):
-        is_kept = stage.tags["ripieno.compression"] == "uncompressed"
-        comparison = f" than {baseline}" if (baseline := stage.tags.get("ripieno.compression_baseline")) else ""
-        metrics.append("source kept" if is_kept else f"{ratio} times smaller{comparison}")
-    table = [text for label, text in stage.rows if label == "predictions"]
-    notes = [f"; {label} {text}" for label, text in stage.rows if label in ("metric", "fedlaw kept rounds")]
-    return ", ".join([f"{stage.run}: {stage.outcome}", *early, *metrics, *table]) + "".join(notes)

@@ -22,6 +22,7 @@ from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import (
     chart_timings,
     chart_workers,
     collect_details,
+    describe_saved_model,
     load_run_tables,
     select_headline_metrics,
 )
@@ -251,7 +252,9 @@ class _RunPage:
                 if follower
                 else select_headline_metrics(run, History())
             )
-            sections["results"] = Figures({**(trials.summarize() if trials else {}), **results})
+            sections["results"] = Figures(
+                {**results, **(trials.summarize() if trials else {})}, note=describe_saved_model(run)
+            )
         if follower:
             slow = follower.read_state(lambda seen: describe_stragglers(follower.spec, seen))
             sections["slow"] = slow and slow._replace(link=Link("See the workers", link_run(run.name, tab="workers")))

@@ -26,7 +26,7 @@ from ripieno.orchestrator.runs.web_ui.tables import (
 )
 from ripieno.orchestrator.runtime.result_files.arrow_tables import read_metadata
 from ripieno.orchestrator.runtime.result_files.chart_types import Chart, Parallel, build_axis, classify_values
-from ripieno.orchestrator.search.results.charts import CONFIG, OBJECTIVE, TrialCharts, chart_importance
+from ripieno.orchestrator.search.results.charts import CHOSEN, CONFIG, OBJECTIVE, TrialCharts, chart_importance
 from ripieno.orchestrator.spec import Search
 
 MAX_DRAWN, MAX_ESTIMATED, MAX_BEST, MAX_COLUMNS = 500, 300, 5, 30
@@ -40,7 +40,9 @@ class Trials:
         self._table, self._descends = table, search.direction == "max"
         self._metric, self._all = search.metric, range(table.num_rows)
         self._read = cache(lambda name: table[name].to_pylist())
-        unit = read_metadata(table).get("unit", "epochs")
+        metadata = read_metadata(table)
+        unit, self._split = metadata.get("unit", "epochs"), metadata.get("split", "")
+        self._chosen = int(metadata["chosen"]) if "chosen" in metadata else None
         self._names = {"trial": "trial", "status": "status", self._metric: "value"}  # column by label
         last = {unit: "epochs", "seconds": "seconds", "worker": "worker", "cause": "cause"}
         for name in [name for name in table.column_names if name.startswith(PREFIXES)][:MAX_COLUMNS]:
@@ -51,14 +53,19 @@ class Trials:
 
     def summarize(self) -> Mapping[str, str]:
         """Return headline figures: the best value, and the number of trials by status."""
-        best = {f"best {self._metric}": format_value(self._get("value", row)) for row in self._list_best()[:1]}
+        label = " ".join(filter(None, ["best trial's", self._split, self._metric]))
+        rows = self._list_best()
+        best = {label: format_value(self._get("value", rows[0]))} if rows else {}
         return best | {
             f"trials {status}": f"{count:,}" for status, count in Counter(self._read("status")).most_common()
         }
 
     def build_best(self, url: PageUrl) -> Table | None:
-        table = build_table("Best trials", self._list_columns("cause", "worker"), self._list_best())
-        return table._replace(pages=[Link("All trials", url.link(tab="trials"))]) if table.rows else None
+        rows = [*self._list_best()]
+        rows += [row for row in self._all if self._get("trial", row) == self._chosen and row not in rows]
+        table = build_table("Best trials", self._list_columns("cause", "worker"), rows)
+        pages = [Link("All trials", url.link(tab="trials"))]
+        return table._replace(note=self._describe_values(), pages=pages) if table.rows else None
 
     def build_sections(self, url: PageUrl) -> Mapping[str, object]:
         """Return the search form, the place of the charts, and the table."""
@@ -68,6 +75,8 @@ class Trials:
         ]
         columns = self._list_columns()
         table = build_sorted_table(url, "", columns, self._select(url), "-" * self._descends + self._metric)
+        if note := self._describe_values():
+            table = table._replace(title="Trials", note=note)
         everything = Link("Show all trials", url.link(q="", status=""))
         return {
             "search": build_search(url, "Filter trials", f"any column, as in {self._metric}<0.5"),
@@ -89,10 +98,13 @@ class Trials:
         """Chart all trials. Without the final `importance`, it is estimated from the trials so far."""
         charts, note = self._sample(self._all)
         drawn, importance = [_annotate(chart, note) for chart in charts], importance or self._estimate_importance()
-        return [*drawn[:2], *(chart_importance(importance) if importance else ()), *drawn[2:]]
+        return [*drawn[:1], *(chart_importance(importance) if importance else ()), *drawn[1:]]
 
     def _get(self, name: str, row: int) -> Any:
         return self._read(name)[row]
+
+    def _describe_values(self) -> str:
+        return f"{self._metric}: on the {self._split} split, during the search" if self._split else ""
 
     def _list_best(self) -> Sequence[int]:
         """Return the kept trials by rank, then the others by value."""
@@ -106,6 +118,8 @@ class Trials:
     def _list_columns(self, *omitted: str) -> Sequence[Column[int]]:
         def show(name: str, row: int) -> Cell:
             text = format_value(self._table[name][row].as_py())
+            if name == "trial" and self._get(name, row) == self._chosen:
+                return Cell(text, badge=CHOSEN)
             return Cell(badge=text) if name == "status" else Cell(text)
 
         def choose_style(name: str) -> str:
@@ -146,12 +160,12 @@ class Trials:
             kept = {row for row in rows if draw.random() < MAX_DRAWN / len(rows)}
             for name in {"rank", "on_front"} & {*self._table.column_names}:
                 kept.update(filter(self._read(name).__getitem__, rows))
-            for order in (scored, sorted(scored, key=self._read("ended_s").__getitem__)):
-                best = -inf
-                for row in order:
-                    if (score := values[row] if self._descends else -values[row]) > best:
-                        best = score
-                        kept.add(row)
+            kept.update(row for row in rows if self._get("trial", row) == self._chosen)
+            best = -inf
+            for row in scored:
+                if (score := values[row] if self._descends else -values[row]) > best:
+                    best = score
+                    kept.add(row)
         sample = self._table.take(pa.array(sorted(kept), pa.int64())).replace_schema_metadata(metadata)
         return TrialCharts(sample), f" (a sample of all {len(rows):,} trials)" if len(kept) < len(rows) else ""
 
@@ -172,7 +186,7 @@ class Trials:
 
 def _annotate(chart: Chart, note: str) -> Chart:
     if isinstance(chart.data, Parallel):
-        caption = "one line per trial; the best 10% are blue, and the best trial is red"
+        caption = f"one line per trial; {chart.title.partition(': ')[2]}"
         return replace(chart, title="parallel coordinates", caption=caption + note, height=300)
     return replace(chart, caption=chart.caption + note)
 

@@ -12,6 +12,12 @@ from ripieno.orchestrator.engine.core.messages import Cause
 EXIT_CODE = "exit_code"
 """The tag with the exit code of a command."""
 
+SUBJECT_ROW = "metrics of"
+"""The label of the row that names the model to which `Outcome.metrics` belong, in a run that had several."""
+
+STAGES = "stages"
+"""The last word of a chain's `Outcome.unit`."""
+
 MAX_WORKERS_SHOWN = 12
 """Maximum number of workers that are reported individually."""
 

@@ -6,6 +6,8 @@ A task may depend on hash() or set order, and Python fixes its hash seed at star
 import os
 import sys
 
+from ripieno.orchestrator.runtime.workers.command_clock import export_command_clock, start_command_clock
+
 HASH_SEED = "PYTHONHASHSEED"
 
 _commands: list[str] = []  # this process's arguments, if it is a CLI command
@@ -19,6 +21,8 @@ def get_hash_seed() -> str:
 
 def init_command() -> None:
     """Mark this process as a CLI command and fix its hash seed. May re-execute it; see `ensure_hash_seed`."""
+    if not _commands:
+        start_command_clock()
     _commands[:] = sys.orig_argv[1:]
     ensure_hash_seed(get_hash_seed())
 
@@ -46,4 +50,4 @@ def ensure_hash_seed(seed: str) -> None:
 def restart_command() -> None:
     """Re-execute a CLI command with the present environment. Other processes are unaffected."""
     if _commands:
-        os.execve(sys.executable, [sys.executable, *_commands], os.environ)
+        os.execve(sys.executable, [sys.executable, *_commands], {**os.environ, **export_command_clock()})

@@ -13,6 +13,7 @@ from ripieno.orchestrator.engine.spaces.space_discretization import Category, di
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
+from ripieno.orchestrator.runtime.summary.run_outcome_types import SUBJECT_ROW
 from ripieno.orchestrator.search.autohas.autohas_cost_estimate import estimate_short_runs
 from ripieno.orchestrator.search.autohas.chance_verdict import judge_against_chance
 from ripieno.orchestrator.search.autohas.strategy.autohas import Autohas, AutohasSettings, Weights
@@ -208,13 +209,14 @@ def write_results(
     trained = f"mean of {runs} runs" if runs > 1 else "trained"
     origin = "the shared weights" if continues else "scratch"
     summary = [
+        (SUBJECT_ROW, "the chosen configuration" + (f" (the best of {runs} runs)" if runs > 1 else "")),
         (
             "policy",
             f"{autohas.updates} updates{updates_note}, which cost as much as {autohas.cost_steps:,.0f} training steps",
         ),
         (
             "chosen",
-            f"{caveat}{plan.metric} {plan.to_metric(best.score):.4g}, {trained} from {origin}",
+            f"{caveat}validation {plan.metric} {plan.to_metric(best.score):.4g}, {trained} from {origin}",
         ),
         ("", format_config(best.config)),
         *target_rows,

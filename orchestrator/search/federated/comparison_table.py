@@ -155,11 +155,11 @@ def write_comparison(spec: Spec, trials: Sequence[Trial], folder: Path, uses_pro
     write_fedlaw_curves({", ".join(cell.labels): cell.finished for cell in cells}, folder)
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     printed = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows[:MAX_PRINTED]]
-    where = "mean ± standard deviation over the seeds; see results/table.{csv,md,tex} and curves.png"
-    best = [("", "the metrics and the model above are those of the best single trial")] if seeds > 1 else []
+    spread = "mean ± standard deviation over the seeds" if seeds > 1 else "one seed for each row"
+    where = spread + "; see results/table.{csv,md,tex} and curves.png"
     lines = [("", line) for line in (*printed, *notes[:MAX_PRINTED])]
     lines += describe_escaped_cells(formatter.escaped, "read results/trials.arrow")
-    return [*best, ("target", reached), *describe_worst_clients(_list_worst_metrics(columns)), ("table", where), *lines]
+    return [("target", reached), *describe_worst_clients(_list_worst_metrics(columns)), ("table", where), *lines]
 
 
 def _list_client_columns(metric: str, columns: Sequence[str]) -> list[str]:

@@ -12,7 +12,6 @@ from ripieno.orchestrator.runtime.models.trial_table_rows import format_config_v
 from ripieno.orchestrator.runtime.result_files.arrow_tables import read_metadata
 from ripieno.orchestrator.runtime.result_files.chart_types import (
     PALETTE,
-    TIME,
     Chart,
     Parallel,
     Series,
@@ -24,11 +23,15 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 CONFIG, OBJECTIVE, TOP_PROBABILITY = "config.", "objective.", "most/"  # column prefixes
+CHOSEN, LEADING = "chosen", "leading"  # the roles of the highlighted trial
 MAX_PARAMETERS, MAX_CURVES, MAX_LINES = 12, 200, 1000
 
 
 class TrialCharts:
-    """Charts of the trial table. Without its metadata, the top-ranked trial is taken as chosen and gives the mode."""
+    """Charts of the trial table. Without its metadata, the top-ranked trial is taken as chosen and gives the mode.
+
+    The metadata's `split` is that of the values, and `role` replaces "chosen" while the search has not chosen a trial.
+    """
 
     def __init__(self, table: pa.Table) -> None:
         self._columns: list[str] = table.column_names
@@ -38,6 +41,8 @@ class TrialCharts:
         top = min(rows, key=lambda row: row["rank"] or len(rows) + 1, default={"trial": 0, "value": 0.0})
         mode = metadata.get("mode") or ("min" if any(row["value"] > top["value"] for row in rows) else "max")
         self._metric, self._better = metadata.get("metric", "value"), max if mode == "max" else min
+        self._metric = f"{metadata.get('split', '')} {self._metric}".lstrip()
+        self._role = metadata.get("role", CHOSEN)
         self._unit = metadata.get("unit", "epochs")
         self._chosen, self._top = int(metadata.get("chosen", top["trial"])), top
         self._ranked = sorted(rows, key=lambda row: row["value"], reverse=mode == "max")
@@ -47,30 +52,29 @@ class TrialCharts:
         """Yield all charts, for a web page."""
         if not self._rows:
             return
-        yield from (self.chart_values(), self.chart_values("ended_s", TIME), *self.chart_fronts())
+        yield from (self.chart_values(), *self.chart_fronts())
         if any(len(row["points"]) > 1 for row in self._rows):
-            yield from (self.chart_curves(), self._chart_lengths())
+            yield from (self.chart_curves(), *self._chart_lengths())
         yield from self.chart_parallel()
         yield from map(self._chart_parameter, self._parameters)
 
-    def chart_values(self, column: str = "trial", label: str = "trial") -> Chart:
-        """Chart each trial's value, and the best so far, in the order of a column."""
-        rows = sorted(self._rows, key=lambda row: row[column])
-        x, y = [row[column] for row in rows], [row["value"] for row in rows]
+    def chart_values(self) -> Chart:
+        """Chart each trial's value, and the best so far."""
+        rows = sorted(self._rows, key=lambda row: row["trial"])
+        x, y = [row["trial"] for row in rows], [row["value"] for row in rows]
         colors = ["red" if row["trial"] == self._chosen else "blue" for row in rows]
         data = [
             Series(x, list(accumulate(y, self._better)), "best so far", "gray", "steps"),
             Series(x, y, color=colors, kind="dots", hover=[describe_trial(row) for row in rows]),
         ]
-        if missing := [row[column] for row in self._all if row["value"] is None]:
+        if missing := [row["trial"] for row in self._all if row["value"] is None]:
             data.append(Series(missing, [min(y, default=0.0)] * len(missing), "no value", "orange", "crosses"))
-        title = f"trial {self._chosen} was chosen" if rows else "no trial had a value"
+        verb = "was chosen" if self._role == CHOSEN else f"is {self._role}"
+        title = f"trial {self._chosen} {verb}" if rows else "no trial had a value"
         if any(row["trial"] == self._chosen and row["value"] != self._top["value"] for row in rows):
             title += f"; trial {self._top['trial']} had the best value"
-        caption = f"{len(rows)} trials; the chosen one is red"
-        return Chart(
-            title if column == "trial" else "trials by end time", caption, data, label, self._metric, per_row=2
-        )
+        caption = f"{len(rows)} trials; the {self._role} one is red"
+        return Chart(title, caption, data, "trial", self._metric, per_row=2)
 
     def chart_curves(self) -> Chart:
         """Chart the learning curves of the chosen trial and of at most `MAX_CURVES` others."""
@@ -103,7 +107,7 @@ class TrialCharts:
                 Series(x, y, "", colors, "dots", [*map(describe_trial, front)], [str(row["trial"]) for row in front]),
             ]
             title, (_, wide) = f"Pareto front: {len(front)} of {len(self._all)} trials", classify_values(x)
-            caption = "trials on the Pareto front are numbered, and the chosen trial is red"
+            caption = f"trials on the Pareto front are numbered, and the {self._role} trial is red"
             yield Chart(title, caption, data, column.removeprefix(OBJECTIVE), self._metric, log_x=wide, height=340)
 
     def chart_parallel(self) -> Iterator[Chart]:
@@ -116,15 +120,19 @@ class TrialCharts:
         lines += [(row, "red") for row in self._rows if row["trial"] == self._chosen]
         axes = {name.removeprefix(CONFIG): [row[name] for row, _ in lines] for name in self._parameters}
         data = Parallel(axes | {self._metric: [row["value"] for row, _ in lines]}, [color for _, color in lines])
-        title = f"hyperparameters of the trials: the best 10% are blue, and the chosen trial {self._chosen} is red"
+        title = "hyperparameters of the trials: the best 10% are blue"
+        if lines[-1][1] == "red":
+            title += f", and the {self._role} trial {self._chosen} is red"
         yield Chart(title, "one line per trial; drag along an axis to filter", data, height=380)
 
-    def _chart_lengths(self) -> Chart:
+    def _chart_lengths(self) -> Iterator[Chart]:
+        """Chart the number of trials by length, unless all have the same."""
         ends = Counter(f"{row['points'][-1]['epochs'] if row['points'] else 0:.4g}" for row in self._all)
         epochs = sorted(ends, key=float)
         bars = Series(epochs, [ends[end] for end in epochs], kind="bars")
         caption = f"the {self._unit} at which trials stopped"
-        return Chart("trial lengths", caption, [bars], self._unit, "trials", per_row=2, y_is_count=True)
+        if len(ends) > 1:
+            yield Chart("trial lengths", caption, [bars], self._unit, "trials", per_row=2, y_is_count=True)
 
     def _chart_parameter(self, column: str) -> Chart:
         rows = [row for row in self._rows if row[column] is not None]

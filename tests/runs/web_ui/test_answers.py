@@ -96,7 +96,7 @@ def test_a_sample_of_trials_keeps_every_record_and_finds_the_important_parameter
     configs = [{"noise": draw.choice("abc"), "x": draw.random()} for _ in range(3000)]
     rows = [TrialRow(n, None, "done", config["x"], 1, 1, "w", 0, n, config, []) for n, config in enumerate(configs)]
     trials = Trials(build_trial_table(rows), Search(workers=1, metric=metric, space={}))
-    values, _, importance, *_ = trials.chart_all(None)
+    values, importance, *_ = trials.chart_all(None)
     assert len(values.data[0].y) < 600
     assert set(values.data[0].y) == set(accumulate((row.value for row in rows), better))
     assert importance.y_ticks == ["x", "noise"]

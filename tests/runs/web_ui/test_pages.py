@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from shutil import rmtree
@@ -83,15 +84,18 @@ def test_a_search_shows_best_trials_and_plots_before_its_table_is_written(tmp_pa
     search = {"workers": 2, "trials": 4, "epochs": 0.1, "space": {"optimizer.lr": {"log": [0.01, 1.0]}}}
     settings = {"task": "tests.support.digits_task:Digits", "state": str(tmp_path), "tracking": {"enabled": False}}
     run = start(Spec.model_validate({**settings, "search": {**search, "confirm": None}}), open_pool=open_inline_pool)
+    chosen = run.tags["ripieno.chosen_trial"]
     pages = []
     for _ in range(2):
         with browser(tmp_path) as visit:
             pages.append(visit.get(f"/runs/{run.run}").text.partition("Best trials")[2].partition("</table>")[0])
         drawn = collect_run(source(tmp_path), PageUrl(f"/runs/{run.run}")).draw
         assert drawn is not None
-        assert "trials by end time" in [chart.title for chart in drawn()]
+        first, *_ = drawn()
+        assert (first.title, first.y) == (f"trial {chosen} was chosen", "validation accuracy")
         rmtree(tmp_path / run.run / "results", ignore_errors=True)
     assert "optimizer.lr" in pages[0]
+    assert re.findall(r'(\d+) <span class="badge chosen">', pages[0]) == [chosen]
     assert pages[0] == pages[1]
 
 
