@@ -20,7 +20,7 @@ from ripieno.cluster.forked_reaper import ForkedReaper
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.node_memory.kill_reasons import find_trial_kill
 from ripieno.cluster.node_memory.process_tags import mark_supervisor
-from ripieno.cluster.text_sanitizing import sanitize_text
+from ripieno.cluster.text_sanitizing import remove_colors, sanitize_text
 
 MAX_LINE_BYTES = 1 << 14
 """A longer line is delivered in pieces of this size."""
@@ -157,7 +157,8 @@ class SupervisedCommand:
             self._reaper.wait()
             code, killed = map(int, self._status.readline().split() or (-signal.SIGKILL, True))
         tail = self._tails["stderr"] or self._tails["stdout"]
-        end = CommandExit(code, bool(killed), tuple(sanitize_text(line, TAIL_LINE_CHARS) for line in tail))
+        lines = tuple(sanitize_text(remove_colors(line), TAIL_LINE_CHARS) for line in tail)
+        end = CommandExit(code, bool(killed), lines)
         if code not in (0, -signal.SIGKILL):
             end = end._replace(device_error=sanitize_text(find_device_error_in_output(self._last_lines)))
         if code == -signal.SIGKILL and (kill := find_trial_kill(self.pid)):

@@ -42,6 +42,7 @@ MAX_REASON_CHARS = 1 << 10
 """Maximum length of a reason that comes from an untrusted peer or quotes its input."""
 
 _UNSAFE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
+_COLOR = re.compile(r"\x1b\[[0-9;]*m")
 _LINE_BREAKS_AND_TABS = re.compile("[\t\n\u2028\u2029]")
 
 
@@ -98,6 +99,11 @@ def sanitize_text(text: str, max_chars: int = MAX_MESSAGE_CHARS) -> str:
     text = hide_secrets(text)
     cut = text if len(text) <= max_chars else f"{text[:max_chars]}… ({len(text):,} characters)"
     return _UNSAFE.sub(_escape_match, cut)
+
+
+def remove_colors(text: str) -> str:
+    """Remove a program's color codes, which `sanitize_text` would show as escapes."""
+    return _COLOR.sub("", text)
 
 
 def sanitize_cell(text: str) -> str:

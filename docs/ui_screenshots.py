@@ -1,6 +1,6 @@
-"""Take the manual's screenshots of the web UI, on the cluster of its browser tests: `python -m docs.ui_screenshots`.
+"""Take the manual's screenshots of the web UI and of a report: `python -m docs.ui_screenshots`.
 
-Needs Chromium, and takes a few minutes.
+They show the cluster of the UI's browser tests. Needs Chromium, and takes a few minutes.
 """
 
 from __future__ import annotations
@@ -10,11 +10,14 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from PIL import Image
+from playwright.sync_api import Page
 
+from ripieno.orchestrator.runs.html_report import write_report
 from tests.support.browser import open_window, start_browser, wait_for_charts
 from tests.support.team_cluster import start_team, start_ui
 
-WIDTH = 1320
+WIDTH, REPORT_WIDTH = 1320, 1100
+REPORTED_RUN = "backup-workers"
 SHOTS = {
     "ui": ("/", "#runs tr:nth-child(10)"),
     "ui-cluster": ("/cluster", "#shares"),
@@ -24,18 +27,33 @@ SHOTS = {
 """The URL of each picture, and the element with which it ends."""
 
 
+def save_screenshot(page: Page, name: str, last: str, width: int) -> None:
+    """Save the page down to the element `last`."""
+    bottom = page.locator(last).last.evaluate("element => element.getBoundingClientRect().bottom")
+    png = page.screenshot(full_page=True, clip={"x": 0, "y": 0, "width": width, "height": bottom + 8})
+    picture = Image.open(BytesIO(png)).quantize(128, Image.Quantize.MAXCOVERAGE, kmeans=1)
+    picture.save(Path(__file__).parent / "pages" / f"{name}.png", optimize=True)
+
+
 def take_screenshots(url: str) -> None:
     with start_browser() as browser, open_window(browser, WIDTH) as page:
         for name, (path, last) in SHOTS.items():
             page.goto(url + path)
             if page.locator("#drawn").count():
                 wait_for_charts(page)
-            bottom = page.locator(last).evaluate("element => element.getBoundingClientRect().bottom")
-            png = page.screenshot(full_page=True, clip={"x": 0, "y": 0, "width": WIDTH, "height": bottom + 8})
-            picture = Image.open(BytesIO(png)).quantize(128, Image.Quantize.MAXCOVERAGE, kmeans=1)
-            picture.save(Path(__file__).parent / "pages" / f"{name}.png", optimize=True)
+            save_screenshot(page, name, last, WIDTH)
+
+
+def take_report_screenshot(folder: Path) -> None:
+    file = folder / "report.html"
+    write_report(REPORTED_RUN, {folder / "runs" / REPORTED_RUN: ""}, file, compared=False)
+    with start_browser() as browser, open_window(browser, REPORT_WIDTH) as page:
+        page.set_content(file.read_text(encoding="utf-8"))
+        page.wait_for_selector("figure:last-of-type .main-svg")
+        save_screenshot(page, "report", "figure", REPORT_WIDTH)
 
 
 if __name__ == "__main__":
     with TemporaryDirectory() as folder, start_team(Path(folder)), start_ui(Path(folder)) as address:
         take_screenshots(address)
+        take_report_screenshot(Path(folder))

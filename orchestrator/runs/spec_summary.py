@@ -7,6 +7,7 @@ from typing import Any
 
 from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.scripts.command.verb_definition import RAY_JOB_ROW
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import extract_stage
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
@@ -15,6 +16,8 @@ from ripieno.orchestrator.text_formatting import format_task
 
 def summarize_spec(spec: Spec) -> str:
     """Summarize a spec in one line."""
+    if spec.command is not None and spec.command.ray:
+        return f"{RAY_JOB_ROW}: {format_task(spec.model_dump())} · {dict(get_verb(spec).describe(spec))[RAY_JOB_ROW]}"
     if spec.command is not None or spec.flower is not None:
         return format_task(spec.model_dump())
     if spec.searches_objective:

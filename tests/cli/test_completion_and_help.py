@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -98,3 +99,11 @@ def test_a_quiet_run_prints_its_name_alone(home: Path, capsys: pytest.CaptureFix
 def test_help_shows_no_value_after_a_switch(name: str) -> None:
     code, output, _ = ripieno(*name.split(), "--help")
     assert (code, "--help" in output, "bool" in output) == (0, True, False)
+
+
+def test_help_lists_the_everyday_commands_first_and_every_command_in_a_panel() -> None:
+    shown = {name: command for name, command in COMMANDS.items() if " " not in name and not command.hidden}
+    assert [name for name, command in shown.items() if not isinstance(command.rich_help_panel, str)] == []
+    listed = re.findall(r"^│ ([a-z][\w-]*)  ", ripieno("--help")[1], re.MULTILINE)
+    assert listed == [*shown]
+    assert listed[:8] == ["new", "run", "list", "show", "ui", "resume", "predict", "export"]

@@ -56,6 +56,11 @@ def test_arguments_environment_and_exit_code_pass_unchanged(tmp_path):
     assert sorted(lines) == [("stderr", "bad \x1b"), ("stdout", f"{arguments} b {tmp_path}")]
 
 
+def test_the_last_lines_of_a_failure_have_no_color_codes():
+    command = SupervisedCommand(python("raise SystemExit('\\x1b[1m\\x1b[31mbad\\x1b[0m')"), env={})
+    assert command.wait().tail == ("bad",)
+
+
 @pytest.mark.parametrize(("program", "error"), [("no-such-program", FileNotFoundError), (__file__, PermissionError)])
 def test_a_program_that_cannot_start_raises(program, error):
     with pytest.raises(error) as raised:

@@ -64,7 +64,7 @@ def _build_pools(pools: Sequence[pb.Pool]) -> Table:
         Column("in use", lambda pool: pool.allocated, describe_use),
         Column("free", count_free, style="number"),
         Column("out of service", lambda pool: pool.unusable, style="number wide"),
-        Column("held by other Ray jobs", lambda pool: pool.taken, style="number wide"),
+        Column("held outside the queue", lambda pool: pool.taken, style="number wide"),
         Column(
             "runs waiting",
             lambda pool: pool.waiting_count,

@@ -34,7 +34,8 @@ LOSSES = (Cause.LOST_WORKER, Cause.LOST_NODE, Cause.NETWORK, Cause.SILENT)
 TERMINAL_CODE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
-def collect_logs(source: Source, url: PageUrl, run: RunRecord) -> PageContent:
+def collect_logs(source: Source, url: PageUrl, run: RunRecord, *, brief: bool = False) -> PageContent:
+    """Return the workers' output, and the main process's log, which repeats it. `brief` gives only one of them."""
     output, workers = read_output(run.stored.folder, url.get("worker"), url.get("q")) if run.stored else ("", [])
     sections: dict[str, object] = {"output": Notice("The run's workers have printed nothing.", "No output", "empty")}
     if workers:
@@ -43,7 +44,7 @@ def collect_logs(source: Source, url: PageUrl, run: RunRecord) -> PageContent:
             "search": build_search(url, "Search the output", "any text", worker=("All workers", workers)),
             "output": Text(title, output, is_log=True) if output else Notice("No line matches.", style="empty"),
         }
-    return PageContent(sections | {"log": _read_engine_log(source, run)})
+    return PageContent(sections | {"log": None if brief and workers else _read_engine_log(source, run)})
 
 
 def explain_failure(

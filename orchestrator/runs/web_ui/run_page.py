@@ -224,7 +224,9 @@ class _RunPage:
                 }
             )
         if self._spec.get("command") and not self._follower.read_state(lambda seen: seen.summary.rounds):  # no curves
-            return PageContent({}) if self._run.status == "failed" else collect_logs(self._source, self._url, self._run)
+            if self._run.status == "failed":
+                return PageContent({})
+            return collect_logs(self._source, self._url, self._run, brief=True)
         trials = self._trials
         tables = {
             name: table for name, table in self._tables.items() if name not in (TRIALS, IMPORTANCE, *CLIENT_TABLES)

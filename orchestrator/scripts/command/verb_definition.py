@@ -26,8 +26,10 @@ from ripieno.orchestrator.scripts.command.gang_launch_and_restart import FINISHE
 from ripieno.orchestrator.scripts.command.spec_validation import validate_command
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.external_program_section import Command
+from ripieno.orchestrator.text_formatting import format_count
 from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Full
 
+RAY_JOB_ROW = "Ray job"
 NO_REPLAY = "the quorum's decisions are recorded, but the weights of a script cannot be replayed"
 HOW_TO_RESUME = (
     "Ripieno's training classes do so by themselves. Let another script load its latest checkpoint from "
@@ -55,11 +57,24 @@ def _build_goal(spec: Spec) -> Goal:
 
 def _describe(spec: Spec) -> Pairs:
     command = _get_section(spec)
+    arguments = "arguments", sanitize_text(redact_credentials(shlex.join(command.args)), 1000)
+    if command.ray:
+        return [arguments, (RAY_JOB_ROW, _describe_job_size(spec))]
     return [
-        ("arguments", sanitize_text(redact_credentials(shlex.join(command.args)), 1000)),
+        arguments,
         ("nodes", str(command.workers)),
         ("ranks", str(command.max_worker_count * command.count_ranks(spec.resources.per_worker))),
     ]
+
+
+def _describe_job_size(spec: Spec) -> str:
+    """Describe the nodes with which a Ray job starts, or those that a run adds to one."""
+    command = _get_section(spec)
+    assert command.ray is not None
+    size = format_count(command.max_worker_count, "nodes")
+    if gpus := command.max_worker_count * spec.resources.per_worker.gpu:
+        size += f" with {format_count(gpus, 'GPUs')}"
+    return f"adds {size} to {command.ray.joins}" if command.ray.joins else f"starts on {size}"
 
 
 def _list_warnings(strategy: Strategy) -> Sequence[str]:

@@ -65,3 +65,15 @@ def test_the_pareto_front_is_a_line_through_its_trials(tmp_path: Path) -> None:
     assert isinstance(chart.data, list)
     assert (chart.data[1], chart.log_x) == (Series([1.0, 100.0], [0.8, 0.9]), True)
     assert (tmp_path / "front.png").stat().st_size > 1000
+
+
+@pytest.mark.parametrize("role", ["chosen", "leading"])
+def test_the_highlighted_trial_is_named_by_its_role_and_not_as_the_best(role: str) -> None:
+    config = {"optimizer.lr": 0.1, "model.width": 8}
+    rows = [replace(row(number, 3 - number, number / 9), config=config) for number in range(3)]
+    metadata = {"chosen": "1", "role": role, "metric": "accuracy", "split": "validation"}
+    charts = TrialCharts(build_trial_table(rows).replace_schema_metadata(metadata))
+    (parallel,) = charts.chart_parallel()
+    assert f"{role} trial 1" in parallel.title
+    assert parallel.data.axes["validation accuracy"][parallel.data.colors.index("red")] == 1 / 9
+    assert role in charts.chart_values().title
