@@ -331,6 +331,8 @@ def _format_extent(outcome: Outcome) -> str:
     """
     if outcome.unit == NODES_FINISHED and outcome.rounds:
         return f"{format_count(outcome.rounds, 'steps')} · "
+    if _is_chain(outcome):
+        return f"{outcome.done:g} {outcome.unit} · "
     done, total, unit = outcome.done, outcome.total, outcome.unit
     extent = format_progress(done, total, unit) if done < total else format_count(total or done, unit) if done else ""
     rounds = format_count(outcome.rounds, "rounds") if outcome.rounds and unit == "epochs" else ""

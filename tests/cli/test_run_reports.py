@@ -277,6 +277,14 @@ def test_all_decisions_are_shown_on_request() -> None:
     ]
 
 
+def test_a_stopped_chain_counts_its_stages_and_points_to_the_last(outcome: Outcome) -> None:
+    rows = (("stage 1", "r-7f3.1-train: done"), ("stage 2", "r-7f3.2-merge: failed"))
+    chain = replace(outcome, outcome="failed", done=1.0, total=0.0, unit="of 2 stages", rows=rows)
+    text = printed(run_output_formatting.render_outcome(chain))
+    assert "1 of 2 stages" in text
+    assert "ripieno show r-7f3.2-merge" in text
+
+
 DONE = """
 done  r-7f3  5 epochs · 4,690 rounds · 0:02:31
 
