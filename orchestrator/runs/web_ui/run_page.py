@@ -22,6 +22,7 @@ from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import (
     chart_timings,
     chart_workers,
     collect_details,
+    describe_saved_model,
     load_run_tables,
     select_headline_metrics,
 )
@@ -223,7 +224,9 @@ class _RunPage:
                 }
             )
         if self._spec.get("command") and not self._follower.read_state(lambda seen: seen.summary.rounds):  # no curves
-            return PageContent({}) if self._run.status == "failed" else collect_logs(self._source, self._url, self._run)
+            if self._run.status == "failed":
+                return PageContent({})
+            return collect_logs(self._source, self._url, self._run, brief=True)
         trials = self._trials
         tables = {
             name: table for name, table in self._tables.items() if name not in (TRIALS, IMPORTANCE, *CLIENT_TABLES)
@@ -251,7 +254,9 @@ class _RunPage:
                 if follower
                 else select_headline_metrics(run, History())
             )
-            sections["results"] = Figures({**(trials.summarize() if trials else {}), **results})
+            sections["results"] = Figures(
+                {**results, **(trials.summarize() if trials else {})}, note=describe_saved_model(run)
+            )
         if follower:
             slow = follower.read_state(lambda seen: describe_stragglers(follower.spec, seen))
             sections["slow"] = slow and slow._replace(link=Link("See the workers", link_run(run.name, tab="workers")))
