@@ -20,7 +20,7 @@ def count_fewest_workers(entry: Entry) -> int:
 
 def make_local_shape(entry: Entry) -> Shape:
     """Return a run's shape on the controller's own machine, where a run with GPUs does not wait for CPUs."""
-    size = to_units(entry.each or entry.base)
+    size = to_units(entry.each) or to_units(entry.base) // max(1, entry.least)  # an oversized run's workers share all
     memory = to_units(entry.memory_each)
     if get_resource_kind(entry.kind) == "GPU":
         return Shape(0, _round_gpus(size), memory)

@@ -12,9 +12,11 @@ from msgspec import structs
 from sqlalchemy import event
 
 from ripieno.cluster.launchers import GPU_TYPE, ResourceRequest
+from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.autoscaling import UNLIMITED, Autoscaling
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.node_monitor import NodeSettings
+from ripieno.orchestrator.controller.resource_request import RunResources
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import Controller
 from ripieno.orchestrator.controller.scheduling import POLICIES
@@ -68,6 +70,18 @@ def queue(tmp_path: Path) -> Queue:
 def entry(run: str, size: int = 1, kind: str = "CPU", most: int = 1) -> Entry:
     """Return a queue entry for up to `most` workers of `size` each."""
     return Entry(run=run, spec={"task": run}, cwd="", folder="", kind=kind, each=size, most=most, submitted_s=0.0)
+
+
+@pytest.mark.parametrize("workers", [1, 3, 7])
+def test_a_run_with_more_cpus_than_the_machine_gets_all_of_them(queue: Queue, workers: int) -> None:
+    asked = RunResources("CPU", 0.5, 4.0, workers, workers)
+    admitted = AdmissionRules(CAPACITY, counts_cpus=False).admit_run("", asked, "ann")
+    cluster = Cluster(queue)
+    queue.add(structs.replace(entry("large"), **admitted._asdict()))
+    cluster.look(1.0)
+    queue.add(entry("small"))
+    cluster.look(2.0)
+    assert cluster.engines.workers == {"large": workers}
 
 
 def test_an_elastic_run_uses_idle_capacity(queue: Queue) -> None:
