@@ -36,7 +36,7 @@ from ripieno.orchestrator.runtime.summary.run_outcome_types import (
     TimeSaved,
     WorkerStats,
 )
-from ripieno.orchestrator.runtime.summary.waiting_formatting import list_waiting_rows
+from ripieno.orchestrator.runtime.summary.waiting_formatting import NOTABLE_S, list_waiting_rows
 from ripieno.orchestrator.text_formatting import (
     format_count,
     format_duration,
@@ -351,9 +351,10 @@ def _format_time_saved(saved: TimeSaved) -> str:
         source += f", {saved.unfinished} with an unfinished gradient"
     actual, full = format_duration(saved.actual_s), format_duration(saved.same_data_s)
     if same_data <= -0.005:
+        advice = ". Try the quorum `full`" if saved.actual_s - saved.same_data_s >= NOTABLE_S else ""
         return (
             f"{prefix}{same_data:.0%}: skipping gradients lost time ({actual} instead of {full} if every round had "
-            f"waited for all workers; {source}). Try the quorum `full`"
+            f"waited for all workers; {source}){advice}"
         )
     if same_data < 0.005:  # would be shown as 0%
         return (

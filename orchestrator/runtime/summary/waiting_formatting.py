@@ -5,10 +5,14 @@ from __future__ import annotations
 from ripieno.orchestrator.runtime.summary.run_outcome_types import Waiting
 from ripieno.orchestrator.text_formatting import format_duration
 
+NOTABLE_S = 0.5
+"""A summary gives no advice about a shorter loss of time."""
+
 
 def list_waiting_rows(waiting: Waiting) -> list[tuple[str, str]]:
     """Return the (label, text) rows of a summary."""
-    rows = [("waiting", _format_causes(waiting)), ("remedy", waiting.remedy), ("balancing", waiting.balance)]
+    remedy = waiting.remedy if sum(waiting.causes_s.values()) >= NOTABLE_S else ""
+    rows = [("waiting", _format_causes(waiting)), ("remedy", remedy), ("balancing", waiting.balance)]
     return [(label, text) for label, text in rows if text]
 
 
