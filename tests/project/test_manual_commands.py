@@ -40,6 +40,7 @@ TYPED = (
     "scripts.md",
     "federate.md",
     "merge.md",
+    "search.md",
     "merge-large-models.md",
     "README.md",
 )
@@ -95,8 +96,8 @@ LONG = re.compile(r"^(ripieno run examples/fashion_mnist/train.yaml[^#]*)")
 SHORT = r"\1 --set train.epochs=0.05 "
 """Minutes of training are the same in seconds."""
 
-SERVER_PORT = re.compile(r"\b(5001|6399)\b")
-"""The port of a tutorial's model server or Ray head."""
+SERVER_PORT = re.compile(r"\b(5001|6399|8266)\b")
+"""The port of a tutorial's model server, Ray head or Jobs API."""
 
 NEEDS_OUTSIDE_RESOURCES = re.compile(r"bert-base|r-7f3a2c|RAY_ADDRESS=auto|^ray start|^ray job submit .*/shared/")
 """References that are unavailable here: Hub models, placeholder runs and a cluster."""
@@ -147,7 +148,7 @@ def test_the_readmes_examples_train_compare_and_merge(tmp_path: Path) -> None:
     assert {row["aggregation"] for row in csv.DictReader(table.read_text().splitlines())} == {"fedavg", "fedlaw_paper"}
     trained, *_, merged = map(float, re.findall(r"^test accuracy +([\d.]+)", output, re.MULTILINE))
     assert min(trained, merged) > 0.85
-    assert int(re.search(r"^time saved +(\d+)%", output, re.MULTILINE)[1]) > 25
+    assert int(re.search(r"^time saved +(?:at least )?(\d+)%", output, re.MULTILINE)[1]) > 25
 
 
 @pytest.mark.soak
@@ -264,14 +265,45 @@ def test_the_operator_tutorial_enforces_a_quota_and_cordons_a_faulty_node(tmp_pa
     assert "still broken" in output
 
 
-def follow_tutorial(name: str, folder: Path, **variables: str) -> str:
-    """Run a page with a free port for its server, check the files and output labels it shows, and return the output."""
-    page = MANUAL / name
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_the_first_example_of_ray_jobs_queues_a_ray_train_job(tmp_path: Path) -> None:
+    program, commands, *_ = blocks(MANUAL / "ray-jobs.md")
+    (tmp_path / "job").mkdir()
+    (tmp_path / "job" / "with_ray_train.py").write_text(program.text)
+    output = run_with_controller([*commands.text.splitlines(), "ripieno watch fit"], tmp_path)
+    assert max(map(float, re.findall(r"\) loss ([\d.e-]+)", output))) < 0.1
+    assert Queue(tmp_path / "runs").get("fit").user == "ann"
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_the_controllers_first_example_says_why_a_run_waits(tmp_path: Path) -> None:
+    commands = blocks(MANUAL / "controller.md")[0].text.replace("sleep 60", "sleep 600").splitlines()
+    awaited = "until ripieno list | grep 'second .* waiting .* queue'; do sleep 1; done"
+    assert re.search(r"^first +running", run_with_controller([*commands, awaited], tmp_path), re.MULTILINE)
+
+
+def run_with_controller(lines: list[str], folder: Path) -> str:
+    """Run lines that start a controller in the background, and stop it and its runs afterwards."""
+    try:
+        return run_on_free_port([*lines, "kill $!", "wait $! || true"], folder)
+    finally:
+        stop_local_engines(Queue(folder / "runs"))
+
+
+def run_on_free_port(lines: list[str], folder: Path, **variables: str) -> str:
     with socket.socket() as reserved:  # bound but not listening: the server can bind it, and nobody is assigned it
         reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         reserved.bind(("127.0.0.1", 0))
-        lines = [SERVER_PORT.sub(str(reserved.getsockname()[1]), line) for line in list_commands(page)]
-        output = run_commands(lines, folder, **make_ray_home(folder), **variables)
+        lines = [SERVER_PORT.sub(str(reserved.getsockname()[1]), line) for line in lines]
+        return run_commands(lines, folder, **make_ray_home(folder), **variables)
+
+
+def follow_tutorial(name: str, folder: Path, **variables: str) -> str:
+    """Run a page with a free port for its server, check the files and output labels it shows, and return the output."""
+    page = MANUAL / name
+    output = run_on_free_port(list_commands(page), folder, **variables)
     files = re.findall(r"`(runs/[^`]+)`", page.read_text(encoding="utf-8"))
     assert [file for file in files if not (folder / file).exists()] == []
     shown = "".join(block.text for block in blocks(page) if block.language == "text")
