@@ -45,7 +45,9 @@ def is_unread(value: Any) -> bool:
     """Return whether the audit does not look into a value."""
     kind = type(value)
     if kind is FunctionType:
-        return is_passed_over(str(value.__module__)) and not hasattr(value, "__wrapped__")
+        if hasattr(value, "__wrapped__"):  # it has the module of the wrapped function, but the globals of its own
+            return is_passed_over(str(value.__globals__.get("__name__"))) and is_unread(value.__wrapped__)
+        return is_passed_over(str(value.__module__))
     if kind is MethodType:
         return is_unread(value.__func__)
     if kind is partial:
