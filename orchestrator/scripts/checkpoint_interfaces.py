@@ -22,12 +22,14 @@ class TrainingState(ABC):
         is_framework: A library runs the loop, and its checkpoint needs rank 0.
         registration: The call that adds an object, for messages.
         values: The `DeclaredValues` of `register_state`, or None.
+        frozen: The `FrozenParameters` of the models that a library saves, or None.
         has_own_parameters: The latest `save` found parameters that are neither equal on all ranks nor reshardable.
     """
 
     is_framework = False
     registration = ""
     values: Any = None
+    frozen: Any = None
     has_own_parameters = False
 
     @abstractmethod

@@ -24,6 +24,7 @@ import torch.distributed as dist
 from torch import nn
 
 from ripieno._shared.ballots import Wish
+from ripieno.orchestrator.engine.storage.run_folder import AUTOSAVE_PART
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.audit.state_audit import StateAudit, is_ignored
 from ripieno.orchestrator.scripts.checkpoint_interfaces import Peers, TrainingState, use_device
@@ -56,6 +57,7 @@ from ripieno.orchestrator.scripts.introspection import loop_position
 from ripieno.orchestrator.scripts.introspection.script_variables import ScriptVariables
 from ripieno.orchestrator.scripts.launch import autosave_channel
 from ripieno.orchestrator.scripts.launch.autosave_channel import AutosaveSettings, RankChannel
+from ripieno.orchestrator.scripts.launch.deferred_files import fetch_on_open
 from ripieno.orchestrator.scripts.launch.replacements import is_replacement
 from ripieno.orchestrator.scripts.loading import data_order
 from ripieno.orchestrator.scripts.loading.batch_loading import BatchReader
@@ -159,6 +161,7 @@ class Autosave:
         previous = (latest.path.name, latest.manifest.save_s) if latest else ("", 0.0)
         self._writer = CheckpointWriter(settings, self._channel, estimate_size_bytes(state), *previous)
         if latest is not None and not self._has_joined:
+            fetch_on_open(self._folder.path)
             self.resumption = Resumption(latest, self._rank, self._world_size, device, self.settings, self._may_jump)
         self.audit = StateAudit(self._held.list_holdings, self._held.advise)
 
@@ -406,6 +409,8 @@ class Autosave:
         if self._declared is None:
             self._first_loops = loop_position.describe_loops(loops)
             self._variables = ScriptVariables(self.state, [loop.path for loop in loops])
+        if self.state.frozen is not None:
+            self.state.frozen.begin_training()
         self.audit.begin_training()
         self._check_at_s = time.monotonic() + FIRST_CHECK_S
         self._step_s = 0.0
@@ -428,6 +433,7 @@ class Autosave:
         own = resumption.find_difference(loops, self._epoch_start, order, self._held.stream, sum_weights(self.state))
         if difference := _find_first(self._peers.gather(own)):
             self._restart(difference)
+        self._require_same_frozen(resumption)
         self._step = manifest.step
         self._channel.status.saved_at = time.time()
         self._begin_training()
@@ -440,6 +446,17 @@ class Autosave:
         self.resumption = None
         if resumption.is_resized:
             self._say(f"that step had {manifest.world_size} ranks, so the {self._world_size} ranks get other batches")
+
+    def _require_same_frozen(self, resumption: Resumption) -> None:
+        if self.state.frozen is None:
+            return
+        with use_device(self._device):
+            own = self.state.frozen.find_difference()
+        if difference := _find_first(self._peers.gather(own)):
+            raise LoopError(
+                f"the checkpoint {resumption.checkpoint.path} cannot be continued, because {difference}. To train from "
+                f"the first step instead, delete the run's folder `{AUTOSAVE_PART}`."
+            )
 
     def _audit_resumption(self, resumption: Resumption) -> str:
         record = resumption.record

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from secrets import token_hex
@@ -19,10 +20,10 @@ import msgspec
 from ripieno.orchestrator.engine.storage.folder_mirror import list_files
 from ripieno.orchestrator.engine.storage.safe_file_writes import sync_folder, write_durably
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.scripts.launch.autosave_channel import MANIFEST, REACHED_FILE
+from ripieno.orchestrator.scripts.launch.autosave_channel import MANIFEST, REACHED_FILE, REFUSAL
+from ripieno.orchestrator.scripts.launch.deferred_files import DeferredFiles
 
 FORMAT = 2
-REFUSAL = "not-resumable"
 FROZEN = "frozen-"
 """Starts the name of a folder of frozen weights, and of an empty file in each checkpoint that needs it."""
 
@@ -75,15 +76,24 @@ class CheckpointFolder:
         """Make a checkpoint's files durable, and return their sizes. Raises OSError."""
         path = self.path / name
         sizes = {}
+        deferred = DeferredFiles(self.path)
         shared = (marker.name for marker in path.glob(f"{FROZEN}*"))
         frozen = (f"../{folder}/{file}" for folder in shared for file in list_files(self.path / folder))
         for file in (*list_files(path), *frozen):
+            if deferred.is_absent(f"{name}/{file}"):  # another node's frozen weights
+                sizes[file] = (path / file).stat().st_size
+                continue
             with (path / file).open("rb") as stream:
                 os.fsync(stream.fileno())
                 sizes[file] = os.fstat(stream.fileno()).st_size
         for folder in {self.path, *((path / file).parent for file in sizes)}:
             sync_folder(folder)
         return sizes
+
+    def mark_frozen(self, name: str, files: Iterable[str]) -> None:
+        """Note a checkpoint's folders of frozen weights on a node that did not write them, so that it keeps them."""
+        for folder in {file.split("/")[1] for file in files if file.startswith("../")}:
+            (self.path / name / folder).touch()
 
     def commit(self, name: str, manifest: Manifest) -> None:
         write_durably(self.path / name / MANIFEST, [msgspec.json.encode(manifest)])

@@ -90,6 +90,7 @@ class CheckpointWriter:
                 raise SaveFailed("a rank was lost meanwhile")
             for sizes in listings:
                 manifest.sizes.update(sizes)
+            _run_on_all(peers, lambda: folder.mark_frozen(name, manifest.sizes))
             manifest = replace(manifest, save_s=monotonic() - began_s)
             is_lead = rank == manifest.ranks[0]
             if len(_run_on_all(peers, lambda: folder.commit(name, manifest) if is_lead else None)) < len(listings):

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterator, MutableMapping
-from contextlib import contextmanager
 from copy import copy
 from pathlib import Path
 from typing import Any
@@ -18,13 +16,17 @@ from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.audit.value_digests import is_dense
 from ripieno.orchestrator.scripts.checkpoint_interfaces import TrainingState
 from ripieno.orchestrator.scripts.checkpointing.autosave import Autosave, open_autosave
-from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import FROZEN
+from ripieno.orchestrator.scripts.checkpointing.frozen_folder import FrozenFolder
+from ripieno.orchestrator.scripts.checkpointing.frozen_parameters import FrozenParameters, is_engine
 from ripieno.orchestrator.scripts.checkpointing.in_place_state import InPlace, has_state_dict, is_fillable
 from ripieno.orchestrator.scripts.checkpointing.loop_state import DeclaredValues, LoopState
+from ripieno.orchestrator.scripts.checkpointing.state_dict_omission import (
+    keep_parameters,
+    list_optional_parameters,
+    omit_parameters,
+)
+from ripieno.orchestrator.scripts.checkpointing.tensor_files import gather_messages, read_tensors, write_tensors
 from ripieno.trainers.tensors.checksums import sum_bits
-
-SMALL_FROZEN_BYTES = 1 << 24
-"""Frozen parameters up to this total size are part of each checkpoint."""
 
 _registered: list[Autosave | None] = [None]
 
@@ -75,7 +77,7 @@ def register_state(model: nn.Module, /, *state: Any, **values: Any) -> LoopState
     if hasattr(type(model), "_declare_state"):  # `BackupWorkers`
         loop: LoopState = model._declare_state(objects, values, device)  # type: ignore[operator]
         return loop
-    if not (_is_engine(model) or any(isinstance(item, Optimizer) for item in objects)):
+    if not (is_engine(model) or any(isinstance(item, Optimizer) for item in objects)):
         raise LoopError("register_state has no optimizer. Pass it after the model.")
     autosave = open_autosave(NamedState(model, objects), device)
     _registered[0] = autosave
@@ -107,11 +109,11 @@ class NamedState(TrainingState):
     registration = "Pass it to register_state"
 
     def __init__(self, model: Any, objects: list[Any]) -> None:
-        self._engine = model if _is_engine(model) else None
+        self._engine = model if is_engine(model) else None
         self._in_engine = [] if self._engine is None else _list_engine_objects(model)
         self._objects = [item for item in (model, *objects) if id(item) not in map(id, self._in_engine)]
-        self._frozen_folder = ""
-        self._frozen_sums: dict[str, int] = {}  # of this rank's part of the tensors in that folder
+        self._frozen_folder = FrozenFolder()
+        self.frozen = None if self._engine is None else FrozenParameters(lambda: [model])
 
     def list_objects(self) -> list[Any]:
         return [*self._in_engine, *self._objects]
@@ -121,7 +123,7 @@ class NamedState(TrainingState):
 
     def save(self, folder: Path, *, is_lead: bool) -> Any:
         if self._engine is not None:
-            self._engine.save_checkpoint(str(folder), "engine", save_latest=False)
+            self._save_engine(self._engine, folder, is_lead=is_lead)
         states = [_read_state(item) for item in self._objects]
         entries = list(self._list_entries(states))
         values = ((key, holder[name], parameter) for key, holder, name, parameter in entries)
@@ -129,54 +131,42 @@ class NamedState(TrainingState):
         tensors = {key: shaped[key] for key in _list_common_keys(shaped)}
         self.has_own_parameters = len(tensors) < len(shaped)
         fixed = (key for key, _, _, parameter in entries if key.startswith("model") and not parameter.requires_grad)
-        frozen = self._store_frozen(folder, {key: tensors[key] for key in fixed if key in tensors})
+        frozen = self._frozen_folder.store(folder, {key: tensors[key] for key in fixed if key in tensors})
         for key, holder, name, _ in entries:
             if key in tensors:
-                holder[name] = self._frozen_folder if key in frozen else tensors[key].dtype
-        _write_tensors(folder / "tensors", {key: tensor for key, tensor in tensors.items() if key not in frozen})
+                holder[name] = self._frozen_folder.name if key in frozen else tensors[key].dtype
+        write_tensors(folder / "tensors", {key: tensor for key, tensor in tensors.items() if key not in frozen})
         return states
 
-    def _store_frozen(self, folder: Path, tensors: dict[str, Tensor]) -> set[str]:
-        """Return the keys that the folder of frozen weights has. The first save writes it. All ranks call this.
-
-        A tensor that has changed since, such as a moving average, goes into the checkpoint itself.
-        """
-        sums = _sum_local_parts(tensors)
-        is_large = sum(tensors[key].numel() * tensors[key].element_size() for key in sums) > SMALL_FROZEN_BYTES
-        is_new = not self._frozen_folder
-        changed = {key for key in tensors if key not in sums or not (is_new or sums[key] == self._frozen_sums.get(key))}
-        answers = _gather((is_large, frozenset(tensors), changed))
-        keys = tensors.keys() - {key for _, _, theirs in answers for key in theirs}
-        if not all(is_large for is_large, _, _ in answers) or len({names for _, names, _ in answers}) > 1:
-            return set()
-        if is_new:
-            _write_tensors(
-                folder.with_name(FROZEN + folder.name), {key: tensors[key] for key in tensors if key in keys}
-            )
-            self._frozen_folder, self._frozen_sums = FROZEN + folder.name, {key: sums[key] for key in keys}
-        (folder / self._frozen_folder).touch()
-        return keys
+    def _save_engine(self, engine: Any, folder: Path, *, is_lead: bool) -> None:
+        assert self.frozen is not None
+        with (
+            self.frozen.save(folder, list_optional_parameters([engine]), is_lead=is_lead) as omitted,
+            omit_parameters([engine], omitted),  # DeepSpeed would keep the second name of a tied one
+        ):
+            engine.save_checkpoint(str(folder), "engine", save_latest=False, exclude_frozen_parameters=bool(omitted))
 
     def load(self, folder: Path, own: Any) -> None:
-        if self._engine is not None:
-            self._engine.load_checkpoint(str(folder), "engine")
+        if self._engine is not None and self.frozen is not None:
+            with keep_parameters([self._engine], self.frozen.list_omitted(folder)):
+                self._engine.load_checkpoint(str(folder), "engine")
+            self.frozen.load(folder)
         states = [_copy_dicts(item, state) for item, state in zip(self._objects, own, strict=True)]
         for item in self._objects:
             if isinstance(item, Optimizer):
                 item.state.clear()  # or the device would hold it twice
         tensors, frozen = {}, {}
+        frozen_folder = ""
         for key, holder, name, parameter in self._list_entries(states):
             if isinstance(holder[name], torch.dtype):
                 is_weight = key.startswith("model")
                 tensors[key] = parameter.detach() if is_weight else torch.empty_like(parameter, dtype=holder[name])
                 holder[name] = tensors[key]
             elif isinstance(holder[name], str) and key.startswith("model"):
+                frozen_folder = holder[name]
                 holder[name] = frozen[key] = parameter.detach()
-        _read_tensors(folder / "tensors", tensors)
-        if any(folder.glob(f"{FROZEN}*")):
-            self._frozen_folder = next(folder.glob(f"{FROZEN}*")).name
-            _read_tensors(folder.with_name(self._frozen_folder), frozen)
-            self._frozen_sums = _sum_local_parts(frozen)
+        read_tensors(folder / "tensors", tensors)
+        self._frozen_folder.restore(folder, frozen_folder, frozen)
         for item, state in zip(self._objects, states, strict=True):
             (item.load_state_dict if hasattr(item, "state_dict") else item.update)(state)
 
@@ -204,45 +194,8 @@ def _list_common_keys(tensors: dict[str, Tensor]) -> list[str]:
         return list(tensors)
     plain = {key: tensor for key, tensor in tensors.items() if not hasattr(tensor, "to_local") and is_dense(tensor)}
     own = {key: (tensor.shape, int(sum_bits([tensor.detach()]))) for key, tensor in plain.items()}
-    ranks = _gather(own)
+    ranks = gather_messages(own)
     return [key for key in tensors if key not in own or all(sums.get(key, own[key]) == own[key] for sums in ranks)]
-
-
-def _gather(message: Any) -> list[Any]:
-    if not dist.is_initialized() or dist.get_world_size() == 1:
-        return [message]
-    messages: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(messages, message)
-    return messages
-
-
-def _sum_local_parts(tensors: dict[str, Any]) -> dict[str, int]:
-    """Return the checksums of this rank's parts of the dense tensors."""
-    parts = {key: tensor.to_local() if hasattr(tensor, "to_local") else tensor for key, tensor in tensors.items()}
-    return {key: int(sum_bits([part.detach()])) for key, part in parts.items() if is_dense(part)}
-
-
-def _write_tensors(folder: Path, tensors: dict[str, Tensor]) -> None:
-    if tensors:
-        with _open_library() as library:
-            planner = library.DefaultSavePlanner(dedup_save_to_lowest_rank=True)
-            writer = library.FileSystemWriter(folder, per_thread_copy_ahead=0)  # pins no host memory
-            library.save(tensors, storage_writer=writer, planner=planner)
-
-
-def _read_tensors(folder: Path, tensors: dict[str, Tensor]) -> None:
-    if tensors:
-        with _open_library() as library:
-            library.load(tensors, checkpoint_id=folder)
-
-
-@contextmanager
-def _open_library() -> Iterator[Any]:
-    from torch.distributed import checkpoint
-
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "torch.distributed is")  # about a single process
-        yield checkpoint
 
 
 def _read_state(item: Any) -> Any:
@@ -254,10 +207,6 @@ def _copy_dicts(item: Any, state: Any) -> Any:
     if isinstance(item, Optimizer):
         return state | {"state": {index: dict(entries) for index, entries in state["state"].items()}}
     return copy(state)
-
-
-def _is_engine(model: nn.Module) -> bool:
-    return any(kind.__name__ == "DeepSpeedEngine" for kind in type(model).__mro__)
 
 
 def _list_engine_objects(engine: Any) -> list[Any]:

@@ -13,9 +13,18 @@ from accelerate import Accelerator
 
 from ripieno._shared.private_names import get_private
 from ripieno.orchestrator.scripts.checkpoint_interfaces import TrainingState
+from ripieno.orchestrator.scripts.checkpointing.frozen_parameters import FrozenParameters, is_engine
+from ripieno.orchestrator.scripts.checkpointing.state_dict_omission import (
+    keep_parameters,
+    list_optional_parameters,
+    omit_parameters,
+)
 from ripieno.orchestrator.scripts.frameworks.attribute_replacement import replace_attribute
 
 SUBFOLDER = "accelerate"
+HOOKS = ("_save_model_state_pre_hook", "_load_model_state_pre_hook")
+"""With a hook of its own among these, the script may save and load its models itself."""
+
 SHARED_BYTES = 16 << 20
 """A registered object with more, such as a moving average, is taken to be equal on all ranks that have it."""
 
@@ -43,6 +52,7 @@ class AccelerateCheckpoints(TrainingState):
 
     def __init__(self, accelerator: Accelerator) -> None:
         self._accelerator = accelerator
+        self.frozen = FrozenParameters(self._list_models)
 
     def list_objects(self) -> list[Any]:
         kinds = ("_models", "_optimizers", "_custom_objects")
@@ -52,13 +62,20 @@ class AccelerateCheckpoints(TrainingState):
 
     def save(self, folder: Path, *, is_lead: bool) -> Any:
         project = self._accelerator.project_configuration
+        models = self._list_models()
+        hooks = (hook for name in HOOKS for hook in get_private(self._accelerator, name).values())
+        has_hooks = any(not str(getattr(hook, "__module__", "")).startswith("ripieno.") for hook in hooks)
         with (
+            self.frozen.save(folder, () if has_hooks else list_optional_parameters(models), is_lead=is_lead) as omitted,
+            omit_parameters(models, omitted),
+            replace_attribute(project, "save_on_each_node", False),
             replace_attribute(project, "automatic_checkpoint_naming", False),
             replace_attribute(project, "iteration", project.iteration),
             replace_attribute(self._accelerator, "_custom_objects", []),
             shard_checkpoints(self._accelerator),
         ):
-            self._accelerator.save_state(str(folder / SUBFOLDER), safe_serialization=False)  # keeps tied weights
+            options = {"exclude_frozen_parameters": True} if omitted and any(map(is_engine, models)) else {}
+            self._accelerator.save_state(str(folder / SUBFOLDER), safe_serialization=False, **options)  # keeps ties
         rank = self._accelerator.process_index
         files = {}
         for name, item in self._name_registered().items():
@@ -71,14 +88,25 @@ class AccelerateCheckpoints(TrainingState):
         return {"checkpoints": project.iteration, "rank": rank, "files": files}
 
     def load(self, folder: Path, own: Any) -> None:
-        with replace_attribute(self._accelerator, "_custom_objects", []), shard_checkpoints(self._accelerator):
+        models = self._list_models()
+        omitted = self.frozen.list_omitted(folder)
+        with (
+            omit_parameters(models, omitted),  # FSDP2 reads the entries of the present state
+            keep_parameters(models, omitted),
+            replace_attribute(self._accelerator, "_custom_objects", []),
+            shard_checkpoints(self._accelerator),
+        ):
             Accelerator.load_state(self._accelerator, str(folder / SUBFOLDER))  # ours would count it as the script's
+        self.frozen.load(folder)
         self._accelerator.project_configuration.iteration = own["checkpoints"]
         registered = self._name_registered()
         if own["rank"] == self._accelerator.process_index and registered.keys() != own["files"].keys():
             raise ValueError(f"it has the objects {list(own['files'])}, but the script registers {list(registered)}")
         for name, item in registered.items():
             item.load_state_dict(torch.load(folder / own["files"][name], map_location="cpu", weights_only=False))
+
+    def _list_models(self) -> list[Any]:
+        return list(get_private(self._accelerator, "_models"))
 
     def _name_registered(self) -> dict[str, Any]:
         counts = Counter[str]()

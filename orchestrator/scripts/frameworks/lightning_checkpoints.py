@@ -9,6 +9,7 @@ from __future__ import annotations
 import pickle
 import signal
 import sys
+from copy import copy
 from io import BytesIO
 from pathlib import Path
 from typing import Any
@@ -16,13 +17,16 @@ from typing import Any
 import torch
 
 from ripieno._shared.private_names import get_private, set_private
+from ripieno.orchestrator.scripts.audit.value_digests import is_dense
 from ripieno.orchestrator.scripts.checkpoint_interfaces import TrainingState
 from ripieno.orchestrator.scripts.checkpointing.autosave import OWN_CHECKPOINT, Autosave, open_autosave
+from ripieno.orchestrator.scripts.checkpointing.frozen_parameters import FrozenParameters
 from ripieno.orchestrator.scripts.checkpointing.rank_record import get_checkpoint_dir, relocate_paths
 from ripieno.orchestrator.scripts.frameworks.attribute_replacement import replace_attribute
 from ripieno.orchestrator.scripts.frameworks.lightning_steps import LightningBatches
 
 FILE = "lightning.ckpt"
+OMITTED = "ripieno_omitted_parameters"
 TUNERS = {"LearningRateFinder", "BatchSizeFinder"}
 LAST_SAVED = "_last_global_step_saved"
 
@@ -52,6 +56,7 @@ class LightningCheckpoints(TrainingState):
         self._trainer = trainer
         self._batches = batches
         self._has_loaded = False
+        self.frozen = FrozenParameters(lambda: [trainer.lightning_module])
 
     def list_objects(self) -> list[Any]:
         trainer = self._trainer
@@ -70,8 +75,7 @@ class LightningCheckpoints(TrainingState):
         with replace_attribute(trainer.strategy, "save_checkpoint", lambda content, *_, **__: contents.append(content)):
             trainer.save_checkpoint(folder / FILE, weights_only=False)
         if is_lead:
-            with (folder / FILE).open("wb") as file:
-                torch.save(contents[0] | {"checkpoint_dir": get_checkpoint_dir()}, file)
+            self._write_file(folder, contents[0])
         results = BytesIO()
         _Pickler(results, self._list_shared()).dump(dict(self._results))
         return {
@@ -117,14 +121,37 @@ class LightningCheckpoints(TrainingState):
         """Return the objects to which the logged metrics refer, and which every start has."""
         return [self._trainer.strategy, *self._trainer.lightning_module.modules()]
 
+    def _write_file(self, folder: Path, content: dict[str, Any]) -> None:
+        """Leave out the frozen parameters that the script's hooks have left as they are."""
+        state = copy(content.get("state_dict", {}))
+        named = dict(self._trainer.lightning_module.named_parameters(remove_duplicate=False))
+        intact = {name: parameter for name, parameter in named.items() if _is_view(state.get(name), parameter)}
+        with self.frozen.save(folder, set(map(id, intact.values())), is_lead=True) as omitted:
+            wanted = set(map(id, omitted))
+            names = [name for name, parameter in intact.items() if id(parameter) in wanted]
+            if names:
+                state.update(dict.fromkeys(names))
+                content = content | {"state_dict": state, OMITTED: names}
+            with (folder / FILE).open("wb") as file:
+                torch.save(content | {"checkpoint_dir": get_checkpoint_dir()}, file)
+
     def _read_file(self, path: Path, **_: Any) -> dict[str, Any]:
         content: dict[str, Any] = torch.load(path, map_location="cpu", weights_only=False)
         del content["loops"]
+        self.frozen.load(Path(path).parent)  # before the script's hooks see them
+        for name in content.pop(OMITTED, ()):
+            content["state_dict"][name] = self._trainer.lightning_module.get_parameter(name).detach()
         content["callbacks"] = relocate_paths(content["callbacks"], content["checkpoint_dir"])
         for callback in self._trainer.checkpoint_callbacks:  # in a logger's next version, it would forget the best
             if "dirpath" in (state := content["callbacks"].get(callback.state_key, {})):
                 callback.dirpath = state["dirpath"]
         return content
+
+
+def _is_view(value: Any, parameter: torch.Tensor) -> bool:
+    if type(value) is not torch.Tensor or not (is_dense(value) and is_dense(parameter)):
+        return False
+    return value.dtype == parameter.dtype and value.device == parameter.device and value.is_set_to(parameter)
 
 
 def _has_state(item: Any) -> bool:

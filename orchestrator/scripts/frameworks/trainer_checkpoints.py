@@ -17,7 +17,13 @@ from ripieno._shared.private_names import get_private
 from ripieno.orchestrator.scripts.balancing.store_peers import connect_peers
 from ripieno.orchestrator.scripts.checkpoint_interfaces import TrainingState
 from ripieno.orchestrator.scripts.checkpointing.autosave import OWN_CHECKPOINT, Autosave, open_autosave
+from ripieno.orchestrator.scripts.checkpointing.frozen_parameters import FrozenParameters, is_engine
 from ripieno.orchestrator.scripts.checkpointing.loader_replay import LoaderReplay
+from ripieno.orchestrator.scripts.checkpointing.state_dict_omission import (
+    keep_parameters,
+    list_optional_parameters,
+    omit_parameters,
+)
 from ripieno.orchestrator.scripts.frameworks.accelerate_checkpoints import shard_checkpoints
 from ripieno.orchestrator.scripts.frameworks.attribute_replacement import replace_attribute
 from ripieno.orchestrator.scripts.frameworks.trainer_replica import Progress, TrainerReplica
@@ -44,6 +50,7 @@ class TrainerCheckpoints(TrainingState):
         self._progress = _OwnProgress(trainer, lambda optimizer, scheduler: self._loading.close())
         self._autosave: Autosave | None = None
         self._epoch_iterator: object = None
+        self.frozen = FrozenParameters(self._list_models)
 
     @contextmanager
     def run_training(self, requested: Any) -> Iterator[Any]:
@@ -65,6 +72,7 @@ class TrainerCheckpoints(TrainingState):
                 stack.enter_context(replace_attribute(trainer.args, "eval_on_start", False))
                 self._loading.enter_context(shard_checkpoints(trainer.accelerator))
                 self._loading.enter_context(resumption.explain_errors())
+                self._loading.enter_context(self._load_frozen(resumption.checkpoint.path))
             if requested and trainer.args.device.type == "cpu":  # transformers 5.0 would fail to load to "cpu:0"
                 self._loading.enter_context(replace_attribute(trainer.args, "_setup_devices", torch.device("cpu")))
             yield requested
@@ -102,13 +110,24 @@ class TrainerCheckpoints(TrainingState):
             (trainer.args, "output_dir", str(folder)),
             (trainer.args, "save_only_model", False),
             (trainer.args, "push_to_hub", False),
+            (trainer.args, "save_on_each_node", False),
             *((trainer.state, name, None) for name in BEST_FIELDS),  # this one must not become the best
             (trainer, "_save_rng_state", bool),  # it would restore them after loading a step's batches
         ]
         save_model = getattr(trainer.model, "save_pretrained", None)
         if save_model and "save_original_format" in signature(save_model).parameters:  # whose names it cannot load
             replaced.append((trainer.model, "save_pretrained", partial(save_model, save_original_format=False)))
-        with ExitStack() as stack, shard_checkpoints(trainer.accelerator):
+        models = self._list_models()
+        with (
+            self.frozen.save(folder, self._list_optional(), is_lead=is_lead) as omitted,
+            omit_parameters(models, omitted),
+            shard_checkpoints(trainer.accelerator),
+            ExitStack() as stack,
+        ):
+            if omitted and is_engine(engine := models[0]):
+                save_engine = partial(engine.save_checkpoint, exclude_frozen_parameters=True)
+                replaced.append((engine, "save_checkpoint", save_engine))
+                replaced.append((trainer, "save_model", lambda *_, **__: None))  # a copy that no resumption reads
             for owner, name, value in replaced:
                 stack.enter_context(replace_attribute(owner, name, value))
             (folder / f"checkpoint-{trainer.state.global_step}").mkdir(exist_ok=True)
@@ -124,6 +143,40 @@ class TrainerCheckpoints(TrainingState):
         self._progress.load_state_dict(own)
         if self._backups is not None and own["sums"]:
             self._backups.progress.sums = own["sums"]
+
+    def _list_models(self) -> list[Any]:
+        trainer = self._trainer
+        return [trainer.model_wrapped if is_engine(trainer.model_wrapped) else trainer.model]
+
+    def _list_optional(self) -> set[int]:
+        """peft leaves out its base model by itself. The model of `model_init` is built too late for `_load_frozen`."""
+        has_adapters = any(hasattr(part, "peft_config") for part in self._trainer.model.modules())
+        return set() if has_adapters or self._trainer.model_init else list_optional_parameters(self._list_models())
+
+    @contextmanager
+    def _load_frozen(self, folder: Path) -> Iterator[None]:
+        """Enclose the start of `train`, which loads the weights before or after it wraps the model."""
+        trainer = self._trainer
+        load_weights = get_private(trainer, "_load_from_checkpoint")
+        load_optimizer = get_private(trainer, "_load_optimizer_and_scheduler")
+
+        def load_other_weights(*args: Any, **kwargs: Any) -> None:
+            models = self._list_models()
+            omitted = self.frozen.list_omitted(folder)
+            with omit_parameters(models, omitted), keep_parameters(models, omitted):
+                load_weights(*args, **kwargs)
+
+        def load_rest(*args: Any, **kwargs: Any) -> None:
+            self.frozen.load(folder)
+            load_optimizer(*args, **kwargs)
+
+        left_to_engine = self.frozen.list_omitted(folder) if trainer.is_deepspeed_enabled else []
+        with (
+            keep_parameters([trainer.model], left_to_engine),
+            replace_attribute(trainer, "_load_from_checkpoint", load_other_weights),
+            replace_attribute(trainer, "_load_optimizer_and_scheduler", load_rest),
+        ):
+            yield
 
     def _weigh_request(self, requested: Any, autosave: Autosave) -> Any:
         """Return the script's checkpoint. If it asks for the latest, that is the newest whole one of either kind."""

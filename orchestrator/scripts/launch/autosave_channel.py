@@ -16,12 +16,16 @@ import psutil
 
 from ripieno.orchestrator.engine.core.messages import AUTOSAVE_AGE, AUTOSAVE_DURATION, AUTOSAVES
 from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
+from ripieno.orchestrator.scripts.launch.deferred_files import DeferredFiles
 
 AUTOSAVE = "RIPIENO_AUTOSAVE"
 """The variable with the `AutosaveSettings` of a command's processes."""
 
 REACHED_FILE = "latest-step"
 """Beside the checkpoints: the number of steps that the latest start has finished."""
+
+REFUSAL = "not-resumable"
+"""Beside the checkpoints: why they are not used."""
 
 MANIFEST = "manifest.json"
 """In each checkpoint: the list of its files."""
@@ -146,6 +150,11 @@ class NodeChannel:
     @property
     def needs_restart(self) -> bool:
         return any(status.needs_restart for status in self._read_statuses())
+
+    @property
+    def is_downloading(self) -> bool:
+        """True while a rank waits for a file of its checkpoint."""
+        return self.settings.is_mirrored and bool(DeferredFiles(Path(self.settings.folder)).list_wanted())
 
     @property
     def has_unreached_checkpoint(self) -> bool:

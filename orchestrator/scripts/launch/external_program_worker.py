@@ -131,7 +131,8 @@ class _Node:
         running = self._running.copy()  # empty while checkpoints are transferred, which is no silence
         stacks = read_process_stacks({rank: command.pid for rank, command in running.items()}) if with_stacks else []
         silence_s = min((time.monotonic() - command.last_output_s for command in running.values()), default=0.0)
-        metrics = {SILENCE: silence_s}
+        is_downloading = self._autosave is not None and self._autosave.is_downloading
+        metrics = {SILENCE: 0.0 if is_downloading else silence_s}
         if self._saved_file is not None:
             with suppress(OSError):
                 metrics[UNSAVED] = max(0.0, time.time() - self._saved_file.stat().st_mtime)

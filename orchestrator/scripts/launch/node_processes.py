@@ -106,7 +106,7 @@ class NodeProcesses:
                 if (autosave := self.autosave) is not None:
                     folder = autosave.settings.folder
                     if copies:
-                        folder = self._mirror(stack, folder, copies, autosave.note_upload)
+                        folder = self._mirror(stack, folder, copies, autosave.note_upload, self._list_resuming_ranks())
                     autosave.use_folder(folder, is_mirrored=bool(copies))
                     stack.callback(autosave.publish_step, is_final=True)
                     settings = msgspec.structs.replace(
@@ -118,8 +118,18 @@ class NodeProcesses:
             message = f"{error} The node's checkpoints are in {kept} on {socket.gethostname()}"
             return {"exit_code": 1}, Failure(Cause.UNFIT, message)
 
+    def _list_resuming_ranks(self) -> range:
+        """Ranks that join a running training copy its state from a peer."""
+        first = self.start["node"] * self.settings.ranks
+        return range(first, first if JOINS in self.start else first + self.settings.ranks)
+
     def _mirror(
-        self, stack: ExitStack, uri: str, copies: list[str], on_uploaded: Callable[[float], object] = bool
+        self,
+        stack: ExitStack,
+        uri: str,
+        copies: list[str],
+        on_uploaded: Callable[[float], object] = bool,
+        ranks: range | None = None,
     ) -> str:
         """Return a new folder that mirrors a bucket's, and add it to `copies`."""
         from ripieno.orchestrator.scripts.launch.checkpoints import mirror_checkpoints
@@ -127,7 +137,7 @@ class NodeProcesses:
         folder = mkdtemp(prefix="ripieno-checkpoints-")
         copies.append(folder)
         stack.enter_context(
-            mirror_checkpoints(uri, Path(folder), lambda: self.find_stop(True) is not None, on_uploaded)
+            mirror_checkpoints(uri, Path(folder), lambda: self.find_stop(True) is not None, on_uploaded, ranks)
         )
         return folder
 
