@@ -13,6 +13,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
 from typing import Any, NamedTuple, TypeVar
@@ -49,6 +50,8 @@ class StoreExchange:
         self._completed = 0  # the latest round in which this rank has heard from all
         self._team: Sequence[int] = [self.rank]
         self._trees: dict[tuple[str, Sequence[int]], MessageTree] = {}
+        self._reader = ThreadPoolExecutor(1, "totals")
+        self._reading: Future[list[Mapping[str, float]]] | None = None
         if self.world_size > 1:
             assert dist.group.WORLD is not None
             store: Any = dist.group.WORLD.get_group_store()
@@ -60,6 +63,7 @@ class StoreExchange:
 
     def reduce(self, message: T, merge: Callable[[list[T]], T]) -> T:
         """Return the merge of all ranks' messages, which must be associative. Raises LoopError if a rank has left."""
+        self._finish_reading()
         self._round += 1
         with self._name_loss():
             tree = self._open_tree("rounds")
@@ -92,8 +96,12 @@ class StoreExchange:
             tree.post(self._round, [message], _concatenate)
             return dict(zip(self._team, tree.fetch(self._round), strict=True))
 
-    def publish(self, totals: Mapping[str, float]) -> Callable[[], list[Mapping[str, float]]]:
-        """Send a step's totals without waiting. The result waits for the sums, until the next round."""
+    def publish(self, totals: Mapping[str, float], *, is_kept: bool = False) -> Callable[[], list[Mapping[str, float]]]:
+        """Send a step's totals without waiting. The result waits for the sums, until the next round.
+
+        Args:
+            is_kept: Another thread reads the sums while the store has them, so the result works at any later time.
+        """
         parts = {self._open_tree("totals"): totals}
         if len(self._team) < self.world_size:
             of_team = {name: value for name, value in totals.items() if is_for_team(name)}
@@ -102,7 +110,11 @@ class StoreExchange:
         with suppress(RuntimeError):  # a store ends with its rank, which may be ahead
             for tree, part in parts.items():
                 tree.post(self._round, part, merge_totals)
-        return partial(self._collect, list(parts), self._round)
+        collect = partial(self._collect, list(parts), self._round)
+        if not is_kept:
+            return collect
+        self._reading = self._reader.submit(collect)
+        return self._reading.result
 
     def meet(self, name: str, ranks: Collection[int]) -> bool:
         """Return whether all these ranks call this with the same name, in this round and in time."""
@@ -136,6 +148,8 @@ class StoreExchange:
         """
         if self.world_size == 1:
             return
+        with suppress(LoopError):  # the script gets it if it reads the sums
+            self._finish_reading()
         self._round += 1
         with suppress(RuntimeError, LoopError):  # a store ends with its rank, which may be ahead
             tree = self._open_tree("rounds")
@@ -148,6 +162,13 @@ class StoreExchange:
                 arguments = (have_all_left, self._round, threading.get_ident(), called, listening)
                 listening.enter_context(listen(lambda collective: called.set()))
                 threading.Thread(target=self._end_deadlock, args=arguments, daemon=True).start()
+
+    def _finish_reading(self) -> None:
+        """Wait for the kept sums, before the ranks that host them may go on. Raises LoopError if a rank is lost."""
+        reading = self._reading
+        self._reading = None
+        if reading is not None:
+            reading.result()
 
     def _linger(self, rounds: MessageTree, limit_s: float) -> None:
         """Keep this process's store until all have read their last step's messages.

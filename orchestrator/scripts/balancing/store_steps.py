@@ -129,8 +129,6 @@ class StoreSteps(StepSource):
         self.clock.end_step()
         self.state.findings.steps += 1
         self._send_totals()
-        if self.totals.has_terms and not self.options.last_pass_ends_step:
-            self.totals.read()  # while the store has them
 
     def gather_labels(self, own: dict[Hashable, int]) -> dict[Hashable, int]:
         origins = [{(batch.home, batch.row) for batch in part} for part in self.division.parts]
@@ -154,7 +152,8 @@ class StoreSteps(StepSource):
 
     def _send_totals(self) -> None:
         if not self.totals.is_sent:
-            self.totals.complete(self._exchange.publish(self.totals.encode()))
+            is_kept = self.totals.has_terms and not self.options.last_pass_ends_step
+            self.totals.complete(self._exchange.publish(self.totals.encode(), is_kept=is_kept))
 
     def _choose(self, division: Division) -> None:
         if self.state.keeps_plan or self.state.obstacle:  # the others learn of an obstacle before the first pass
