@@ -28,6 +28,9 @@ LEFTOVER_GRACE_S = 2.0
 
 SIGNALS = {signal.SIGCHLD, signal.SIGTERM, signal.SIGUSR1}
 
+SCHEDULER_VARIABLE = "RIPIENO_SCHEDULER_PID"
+"""A process that warns of a preemption by sending SIGTERM to all processes. The owner then decides when to stop."""
+
 
 def main() -> None:
     status, owner, grace_s, arguments = int(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]), sys.argv[4:]
@@ -61,6 +64,18 @@ def reap(status: int, owner: int, grace_s: float, spawn: "Callable[[], int]") ->
     os.write(status, b"%d %d\n" % (-signal.SIGKILL if code is None else code, code is None))
 
 
+def read_scheduler_pid() -> int:
+    """Return the value of SCHEDULER_VARIABLE, or 0."""
+    return int(os.environ.get(SCHEDULER_VARIABLE) or 0)
+
+
+def _wait_for_signal() -> "signal.struct_siginfo | None":
+    received = signal.sigtimedwait(SIGNALS, POLL_S)
+    if received is None or received.si_signo != signal.SIGTERM or not received.si_pid:
+        return received
+    return None if received.si_pid == read_scheduler_pid() else received
+
+
 def _spawn(arguments: list[str]) -> int:
     """Start a command in a new session, which `posix_spawn` cannot do on conda's Python. Raises OSError."""
     reader, writer = os.pipe()  # exec closes both
@@ -91,7 +106,7 @@ def become_subreaper() -> None:
 def _forward_signals(inner: int, owner: int) -> None:
     """Forward termination requests to the inner reaper, until it or the owner has ended."""
     while os.getppid() == owner and not os.waitpid(inner, os.WNOHANG)[0]:
-        received = signal.sigtimedwait(SIGNALS, POLL_S)
+        received = _wait_for_signal()
         if received is not None and received.si_signo != signal.SIGCHLD:
             os.kill(inner, received.si_signo)
 
@@ -119,7 +134,7 @@ def _supervise(command: int, outer: int, grace_s: float) -> int | None:
             for child in _list_children() - terminated:
                 os.kill(child, signal.SIGTERM)
                 terminated.add(child)
-        received = signal.sigtimedwait(SIGNALS, POLL_S)
+        received = _wait_for_signal()
         if received is not None and received.si_signo == signal.SIGUSR1:
             break
         if received is not None and received.si_signo == signal.SIGTERM and deadline_s is None:

@@ -8,7 +8,7 @@
 # The run starts once all nodes have joined Ray; the job fails if that takes more than JOIN_TIMEOUT_S (900) seconds.
 # Submit with Ripieno's environment active, from a folder that all nodes share. Two minutes before the time limit, the
 # run saves its state and stops. Submit the same command to resume it. A preempted job saves too, if its partition
-# has a GraceTime and the cluster has PreemptParameters=send_user_signal.
+# or QOS has a GraceTime.
 #SBATCH --job-name=ripieno
 #SBATCH --nodes=1
 #SBATCH --ntasks-per-node=1
@@ -16,11 +16,11 @@
 #SBATCH --signal=B:TERM@120
 set -euo pipefail
 
-# Otherwise Slurm sends SIGTERM to Ray's nodes and to the ranks, instead of to this script alone.
+# On such a cluster, a preemption sends SIGTERM to every process below `srun`, instead of to this script alone.
+signals_steps=''
 if config=$(scontrol show config 2>/dev/null) && [[ $config =~ PreemptType\ *=\ *preempt/(qos|partition) &&
   $config != *send_user_signal* ]]; then
-  echo "warning: a preemption of this job loses the work since its last periodic save. Ask your administrator for" \
-    "PreemptParameters=send_user_signal." >&2
+  signals_steps=1
 fi
 
 # Jobs that share a node need their own ports and folder. The folder holds Unix sockets, so its path must be short.
@@ -29,32 +29,47 @@ head=$(hostname --ip-address)
 head=${head%% *}
 folder=/tmp/ripieno-$SLURM_JOB_ID
 RAY_AUTH_TOKEN=$(od -An -N32 -tx1 /dev/urandom | tr -d ' \n')
-export port head folder RAY_AUTH_TOKEN RAY_AUTH_MODE=token
+script=$$
+export port head folder script signals_steps RAY_AUTH_TOKEN RAY_AUTH_MODE=token
 
 ray_node() {
   ulimit -l hard  # InfiniBand pins memory, and Slurm passes on the login node's limit
-  local options=(--num-cpus="$SLURM_CPUS_PER_TASK" --object-store-memory=104857600 --temp-dir="$folder" --block
-    --dashboard-agent-listen-port=$((port + 1)) --min-worker-port=0 --max-worker-port=0)
-  if ((SLURM_PROCID == 0)); then  # the node that runs this script
-    exec ray start --head --node-ip-address="$head" --port="$port" --ray-client-server-port=$((port + 2)) \
-      --include-dashboard=false "${options[@]}"
+  exec "$@" --num-cpus="$SLURM_CPUS_PER_TASK" --object-store-memory=104857600 --temp-dir="$folder" --block \
+    --dashboard-agent-listen-port=$((port + 1)) --min-worker-port=0 --max-worker-port=0
+}
+
+node_task() {
+  if ((SLURM_PROCID == 0)); then  # the node that runs this script and the head, which Slurm's signal does not reach
+    trap 'kill -TERM "$script"' TERM
+    while :; do sleep 1 & wait $! || true; done
   fi
   until (: <"/dev/tcp/$head/$port") 2>/dev/null; do sleep 1; done
-  exec ray start --address="$head:$port" "${options[@]}"
+  local shield=()
+  if [[ -n $signals_steps ]]; then  # Ray must outlast the signal, and so must the ranks until they have saved
+    export RIPIENO_SCHEDULER_PID=$PPID
+    shield=(python3 -c 'import os, signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+os.execvp(sys.argv[1], sys.argv[1:])')
+  fi
+  ray_node "${shield[@]}" ray start --address="$head:$port"
 }
-export -f ray_node
+export -f ray_node node_task
 
+ray_node ray start --head --node-ip-address="$head" --port="$port" --ray-client-server-port=$((port + 2)) \
+  --include-dashboard=false &
+ray_head=$!
 on_each_node=(srun --ntasks="$SLURM_JOB_NUM_NODES" --cpus-per-task="$SLURM_CPUS_PER_TASK")
-"${on_each_node[@]}" bash -c ray_node &
+"${on_each_node[@]}" bash -c node_task &
 cluster=$!
 end() {
-  kill "$cluster" 2>/dev/null || true  # srun then stops its tasks on all nodes
-  wait "$cluster" || true
+  trap '' TERM
+  kill "$cluster" "$ray_head" 2>/dev/null || true  # srun then kills its tasks on all nodes
+  wait "$cluster" "$ray_head" || true
   "${on_each_node[@]}" rm -rf "$folder"
 }
 trap end EXIT
 until (: <"/dev/tcp/$head/$port") 2>/dev/null; do
-  kill -0 "$cluster"  # fails if Ray did not start; Ray has printed the reason
+  kill -0 "$ray_head"  # fails if Ray did not start; Ray has printed the reason
   sleep 1
 done
 python3 - "$head:$port" "$SLURM_JOB_NUM_NODES" "${JOIN_TIMEOUT_S:-900}" "$cluster" <<'END'
@@ -76,8 +91,12 @@ stopped=''
 trap 'stopped=1' TERM  # until the run's process id is known
 RAY_ADDRESS=$head:$port ripieno run "$@" &
 run=$!
-trap 'kill -TERM "$run"' TERM
-if [[ -n $stopped ]]; then kill -TERM "$run"; fi
+stop_run() {
+  trap '' TERM  # the time limit's signal follows a preemption's, and a second one would end the run unsaved
+  kill -TERM "$run"
+}
+trap stop_run TERM
+if [[ -n $stopped ]]; then stop_run; fi
 wait "$run" || true       # returns when the run ends or this script gets a signal
 status=0
 wait "$run" || status=$?  # wait for the run to finish stopping, and get its exit code

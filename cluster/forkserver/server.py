@@ -120,6 +120,7 @@ def _fork(requester: socket.socket, sockets: Sequence[socket.socket]) -> Forked 
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # deploy/slurm.sh may have blocked it for Ray
         for inherited in sockets:
             if inherited is not requester:
                 inherited.close()

@@ -1,8 +1,9 @@
-"""deploy/slurm.sh trains with real Python, Ray and Ripieno. Only `srun` is a stand-in."""
+"""deploy/slurm.sh trains with real Python, Ray and Ripieno. Only `srun` and `scontrol` are stand-ins."""
 
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 from contextlib import suppress
@@ -16,6 +17,7 @@ from ripieno.orchestrator.engine.core.messages import EventBatch, Result
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from tests.support import paced_task
+from tests.support.own_loops import plain_ddp
 from tests.support.ray_environment import make_ray_home
 from tests.support.remote_worker import wait_until
 from tests.support.slurm_stand_in import SRUN, make_job_variables
@@ -32,7 +34,7 @@ SPEC = {"task": "paced_task:Paced", "train": TRAIN, "tracking": {"enabled": Fals
 
 @pytest.fixture
 def sbatch(tmp_path):
-    """Start the script as a one-node job in tmp_path, with its output in job.log."""
+    """Start the script as a job in tmp_path, with its output in job.log."""
     shutil.copy(paced_task.__file__, tmp_path)
     (tmp_path / "train.yaml").write_text(json.dumps(SPEC))
     srun = tmp_path / "bin" / "srun"
@@ -44,14 +46,14 @@ def sbatch(tmp_path):
         "PACE": str(tmp_path / "pace"),
         "RAY_USAGE_STATS_ENABLED": "0",
         **make_ray_home(tmp_path),
-        **make_job_variables(os.getpid(), 1),
     }
     jobs = []
 
-    def sbatch():
-        words = ["bash", SCRIPT, "train.yaml", "--name", "first", "--resume"]
+    def sbatch(work=("train.yaml",), nodes=1):
+        words = ["bash", SCRIPT, "--name", "first", "--resume", *work]
+        variables = environment | make_job_variables(os.getpid(), nodes)
         with (tmp_path / "job.log").open("a") as log:
-            jobs.append(subprocess.Popen(words, cwd=tmp_path, env=environment, stdout=log, stderr=log))
+            jobs.append(subprocess.Popen(words, cwd=tmp_path, env=variables, stdout=log, stderr=log))
         return jobs[-1]
 
     yield sbatch
@@ -101,3 +103,30 @@ def test_the_same_command_resumes_a_job_that_reached_its_time_limit(sbatch, tmp_
     (tmp_path / "pace").unlink()
     assert sbatch().wait(PATIENCE_S) == 0, log.read_text()
     require_trained(run)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("parameters", ["(null)", "send_user_signal"])
+def test_a_preempted_script_saves_on_both_nodes_and_repeats_no_step(sbatch, tmp_path, parameters):
+    scontrol, log = tmp_path / "bin" / "scontrol", tmp_path / "job.log"
+    scontrol.write_text(f"#!/bin/sh\necho 'PreemptType = preempt/qos'\necho 'PreemptParameters = {parameters}'\n")
+    scontrol.chmod(0o755)
+    shutil.copy(plain_ddp.__file__, tmp_path / "train.py")
+    work = ["--nodes", "2", "--cpus", "8", "--set", "tracking.enabled=false", "--", "python", "train.py"]
+    job = sbatch(work, nodes=2)
+    wait_until(lambda: job.poll() is not None or (tmp_path / "waits").exists(), PATIENCE_S)
+    assert job.poll() is None, log.read_text()
+    if parameters == "send_user_signal":
+        job.terminate()
+    else:
+        (srun,) = (child for child in psutil.Process(job.pid).children() if child.name() == "srun")
+        srun.send_signal(signal.SIGUSR2)
+    assert job.wait(PATIENCE_S) == 130, log.read_text()
+    if parameters != "send_user_signal":
+        commands = (tmp_path / "bin" / "preempted").read_text().splitlines()
+        assert sum(command.split()[1:] == ["train.py"] for command in commands) == 2, "a rank and its loader's worker"
+
+    assert sbatch(work, nodes=2).wait(PATIENCE_S) == 0, log.read_text()
+    assert list(map(int, (tmp_path / "steps").read_text().split())) == list(range(1, plain_ddp.STEPS + 1))
+    assert float((tmp_path / "weight").read_text()) == -plain_ddp.STEPS

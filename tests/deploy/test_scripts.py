@@ -17,6 +17,7 @@ import psutil
 import pytest
 
 from tests.support.message_assertions import Mentions
+from tests.support.remote_worker import wait_until
 from tests.support.slurm_stand_in import SRUN, make_job_variables
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
@@ -36,6 +37,14 @@ called()
 if "--head" in sys.argv:
     listens = socket.create_server(("", int(options["--port"])))
 signal.pause()
+"""
+SAVES_UNTIL_TOLD = """
+signals = {signal.SIGTERM, signal.SIGUSR1}
+signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+called()
+while signal.sigwait(signals) == signal.SIGTERM:
+    called()
+sys.exit(130)
 """
 RUNS_UNTIL_SIGNALED = """
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(130))
@@ -119,6 +128,30 @@ def test_a_signaled_slurm_job_stops_its_run_first(start: Start, tmp_path: Path) 
     calls(tmp_path, "ripieno")
     job.terminate()
     assert job.wait(PATIENCE_S) == 130
+
+
+def test_a_preempted_slurm_job_keeps_its_head_and_signals_its_run_once(start: Start, tmp_path: Path) -> None:
+    job = start(
+        "slurm.sh",
+        "a.yaml",
+        environment=make_job_variables(os.getpid(), 1),
+        ray=RAY,
+        srun=SRUN,
+        ripieno=SAVES_UNTIL_TOLD,
+    )
+    ((run, *_),) = calls(tmp_path, "ripieno")
+    (srun,) = (child for child in psutil.Process(job.pid).children() if child.name() == "srun")
+    wait_until(lambda: any(child.name() == "sleep" for child in srun.children(recursive=True)))
+    srun.send_signal(signal.SIGUSR2)
+    calls(tmp_path, "ripieno", 2)
+    job.terminate()  # the time limit, which the preemption has moved
+    ((head, *_),) = calls(tmp_path, "ray")
+    assert psutil.Process(int(head)).status() != psutil.STATUS_ZOMBIE
+    with pytest.raises(subprocess.TimeoutExpired):
+        job.wait(0.5)
+    os.kill(int(run), signal.SIGUSR1)
+    assert job.wait(PATIENCE_S) == 130
+    assert len(calls(tmp_path, "ripieno")) == 2
 
 
 @pytest.mark.parametrize("ends", ["ray", "ripieno"])

@@ -3,6 +3,7 @@
 import json
 import signal
 from contextlib import ExitStack
+from math import inf
 from textwrap import dedent
 
 import pytest
@@ -56,9 +57,10 @@ def downloads(monkeypatch):
     return found
 
 
-def start_nodes(folder, count, stops):
+def start_nodes(folder, count, stops, interval_s=None):
     """Run one rank on each node, and return the nodes' copies. The nodes share only the channel for stops."""
-    channel = open_channel(folder)
+    channel = open_channel(folder, interval_s)
+    channel.note_upload(inf)  # no save waits for an upload
     copies = [folder / f"node-{rank}-{free_port()}" for rank in range(count)]
     shared = {"WORLD_SIZE": str(count), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
     shared |= {"GLOO_SOCKET_IFNAME": "lo", "STOPS": json.dumps(stops), "RECORDS": str(folder)}
@@ -106,6 +108,17 @@ def test_a_node_downloads_its_share_and_the_script_ends_as_an_uninterrupted_one(
     assert (tmp_path / "steps").stat().st_size == STEPS
     expected = run_script(tmp_path / "plain", text, ranks=2, saves=False).result
     assert json.loads((tmp_path / "result").read_text()) == pytest.approx(expected, rel=1e-4)
+
+
+@SOAK
+@pytest.mark.integration
+@pytest.mark.timeout(600)
+def test_a_node_that_writes_no_weights_leaves_the_frozen_ones_in_the_bucket(tmp_path, downloads):
+    text = frozen.START.format(wrapper="ddp", differing=[]) + dedent(frozen.SCRIPTS["accelerate"]) + frozen.END
+    (tmp_path / "train.py").write_text(text)
+    start_nodes(tmp_path, 2, [3])
+    start_nodes(tmp_path, 2, [8], interval_s=1e-9)
+    assert CheckpointFolder(tmp_path / "run/autosave").find_latest().manifest.step == 8
 
 
 @pytest.fixture

@@ -43,6 +43,7 @@ from ripieno.orchestrator.scripts.checkpointing.rank_record import (
 from ripieno.orchestrator.scripts.checkpointing.registered_settings import RegisteredSettings
 from ripieno.orchestrator.scripts.checkpointing.resumption import Resumption
 from ripieno.orchestrator.scripts.checkpointing.sample_description import describe_samples
+from ripieno.orchestrator.scripts.checkpointing.sigterm_deferral import SigtermDeferral
 from ripieno.orchestrator.scripts.checkpointing.stream_trace import StreamTrace
 from ripieno.orchestrator.scripts.checkpointing.summed_gradients import SummedGradients
 from ripieno.orchestrator.scripts.checkpointing.training_description import (
@@ -142,6 +143,7 @@ class Autosave:
         self._world_size = dist.get_world_size() if dist.is_initialized() else 1
         self._has_joined = isinstance(world := dist.group.WORLD, ScriptGroup) and world.member.state.is_joining
         self._channel = RankChannel(settings, self._rank)
+        self._sigterm = SigtermDeferral(self._channel.is_terminating)
         self._folder = CheckpointFolder(Path(settings.folder))
         self._identity = describe_training(state)
         self._outer_loops = loop_position.mark_position()
@@ -249,6 +251,7 @@ class Autosave:
     def close(self) -> None:
         """End the training. Its checkpoints stay until the run is done."""
         self._drop_resumption()
+        self._sigterm.end()
         if _latest.get(os.getpid()) is self:
             del _latest[os.getpid()]
         if self._has_begun and self._channel.status.is_training:
@@ -405,6 +408,7 @@ class Autosave:
     def _begin_training(self) -> None:
         loops = self._list_loops()
         self._has_begun = True
+        self._sigterm.begin()
         self._trainable = list_trainable(self.state)
         if self._declared is None:
             self._first_loops = loop_position.describe_loops(loops)
@@ -611,6 +615,7 @@ class Autosave:
     def _wait_for_sigterm(self) -> None:
         """Begin no further step, and then let the signal have its usual effect."""
         received: list[int] = []
+        self._sigterm.end()
         handler = signal.getsignal(signal.SIGTERM)
         if callable(handler) and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, lambda number, _: received.append(number))

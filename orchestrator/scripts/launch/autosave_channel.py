@@ -110,6 +110,10 @@ class RankChannel:
     def is_stop_requested(self) -> bool:
         return (self._folder / "stop").exists()
 
+    def is_terminating(self) -> bool:
+        """Return whether the node has begun to send SIGTERM."""
+        return (self._folder / "terminating").exists()
+
     @property
     def has_trained(self) -> bool:
         """True if this rank has trained in this start of the command, perhaps in an earlier process."""
@@ -165,6 +169,10 @@ class NodeChannel:
     def request_stop(self) -> None:
         with suppress(OSError):
             (self._folder / "stop").touch()
+
+    def announce_sigterm(self) -> None:
+        with suppress(OSError):
+            (self._folder / "terminating").touch()
 
     def make_variables(self) -> dict[str, str]:
         """Call it just before the ranks start."""

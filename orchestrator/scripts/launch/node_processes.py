@@ -175,6 +175,8 @@ class NodeProcesses:
                 terminate_s = monotonic() + self._request_save(end)
             if terminate_s < inf and not self._awaits_save(terminate_s, exits):
                 terminate_s = inf
+                if self.autosave is not None:
+                    self.autosave.announce_sigterm()
                 for command in running.values():
                     command.terminate()
             if self.autosave is not None:
