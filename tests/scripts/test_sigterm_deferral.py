@@ -2,7 +2,6 @@
 
 import os
 import signal
-import sys
 import time
 from multiprocessing import get_context
 from pathlib import Path
@@ -27,8 +26,8 @@ def answer():
     time.sleep(600)
 
 
-def run():
-    if sys.argv[1] == "handler":
+def run(script):
+    if script == "handler":
         signal.signal(signal.SIGTERM, lambda *_: os._exit(3))
     deferral = SigtermDeferral(Path("terminating").exists)
     deferral.begin()

@@ -27,7 +27,7 @@ class SigtermDeferral:
     def __init__(self, is_terminating: Callable[[], bool]) -> None:
         self._is_terminating = is_terminating
         self._previous: Any = None
-        self._pid = os.getpid()
+        self._deferring_pid = 0
         if read_scheduler_pid():
             register_after_fork(self, _protect_worker)
 
@@ -35,13 +35,17 @@ class SigtermDeferral:
         """Call it before the first step, when a framework has set its handler."""
         if read_scheduler_pid() and self._previous is None and _is_main_thread():
             self._previous = signal.signal(signal.SIGTERM, self._handle) or signal.SIG_DFL
+            self._deferring_pid = os.getpid()
 
     def end(self) -> None:
-        if _is_main_thread() and signal.getsignal(signal.SIGTERM) == self._handle:
+        """Restore the earlier handler, also in a child in which a fork hook has removed this one."""
+        is_replaced = signal.getsignal(signal.SIGTERM) not in (self._handle, signal.SIG_DFL)
+        if self._deferring_pid and _is_main_thread() and not is_replaced:
             signal.signal(signal.SIGTERM, self._previous)
+        self._deferring_pid = 0
 
     def _handle(self, number: int, frame: Any) -> None:
-        if os.getpid() == self._pid and not self._is_terminating():
+        if os.getpid() == self._deferring_pid and not self._is_terminating():
             return
         if callable(self._previous):
             self._previous(number, frame)
@@ -53,11 +57,15 @@ class SigtermDeferral:
 def _protect_worker(deferral: SigtermDeferral) -> None:
     """A rank fails if its loader's workers end. They set a handler of their own, so the signal must not reach it."""
     deferral.end()
+    if signal.getsignal(signal.SIGCONT) == signal.SIG_DFL:
+        signal.signal(signal.SIGCONT, lambda *_: None)
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-    threading.Thread(target=_pass_on_signals, args=(read_scheduler_pid(),), name="SIGTERM", daemon=True).start()
+    threading.Thread(
+        target=_pass_on_signals, args=(read_scheduler_pid(), threading.get_ident()), name="SIGTERM", daemon=True
+    ).start()
 
 
-def _pass_on_signals(scheduler: int) -> None:
+def _pass_on_signals(scheduler: int, main_thread: int) -> None:
     while True:
         sender = signal.sigwaitinfo({signal.SIGTERM}).si_pid
         if sender == os.getppid() and get_worker_info() is not None:
@@ -66,6 +74,7 @@ def _pass_on_signals(scheduler: int) -> None:
             signal.raise_signal(signal.SIGTERM)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # delivers it
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+            signal.pthread_kill(main_thread, signal.SIGCONT)  # a Python handler runs only once that wakes
 
 
 def _is_main_thread() -> bool:
