@@ -24,6 +24,7 @@ import torch.distributed as dist
 from torch import nn
 
 from ripieno._shared.ballots import Wish
+from ripieno.orchestrator.engine.storage.run_folder import AUTOSAVE_PART
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.audit.state_audit import StateAudit, is_ignored
 from ripieno.orchestrator.scripts.checkpoint_interfaces import Peers, TrainingState, use_device
@@ -42,6 +43,7 @@ from ripieno.orchestrator.scripts.checkpointing.rank_record import (
 from ripieno.orchestrator.scripts.checkpointing.registered_settings import RegisteredSettings
 from ripieno.orchestrator.scripts.checkpointing.resumption import Resumption
 from ripieno.orchestrator.scripts.checkpointing.sample_description import describe_samples
+from ripieno.orchestrator.scripts.checkpointing.sigterm_deferral import SigtermDeferral
 from ripieno.orchestrator.scripts.checkpointing.stream_trace import StreamTrace
 from ripieno.orchestrator.scripts.checkpointing.summed_gradients import SummedGradients
 from ripieno.orchestrator.scripts.checkpointing.training_description import (
@@ -56,6 +58,7 @@ from ripieno.orchestrator.scripts.introspection import loop_position
 from ripieno.orchestrator.scripts.introspection.script_variables import ScriptVariables
 from ripieno.orchestrator.scripts.launch import autosave_channel
 from ripieno.orchestrator.scripts.launch.autosave_channel import AutosaveSettings, RankChannel
+from ripieno.orchestrator.scripts.launch.deferred_files import fetch_on_open
 from ripieno.orchestrator.scripts.launch.replacements import is_replacement
 from ripieno.orchestrator.scripts.loading import data_order
 from ripieno.orchestrator.scripts.loading.batch_loading import BatchReader
@@ -140,6 +143,7 @@ class Autosave:
         self._world_size = dist.get_world_size() if dist.is_initialized() else 1
         self._has_joined = isinstance(world := dist.group.WORLD, ScriptGroup) and world.member.state.is_joining
         self._channel = RankChannel(settings, self._rank)
+        self._sigterm = SigtermDeferral(self._channel.is_terminating)
         self._folder = CheckpointFolder(Path(settings.folder))
         self._identity = describe_training(state)
         self._outer_loops = loop_position.mark_position()
@@ -159,6 +163,7 @@ class Autosave:
         previous = (latest.path.name, latest.manifest.save_s) if latest else ("", 0.0)
         self._writer = CheckpointWriter(settings, self._channel, estimate_size_bytes(state), *previous)
         if latest is not None and not self._has_joined:
+            fetch_on_open(self._folder.path)
             self.resumption = Resumption(latest, self._rank, self._world_size, device, self.settings, self._may_jump)
         self.audit = StateAudit(self._held.list_holdings, self._held.advise)
 
@@ -246,6 +251,7 @@ class Autosave:
     def close(self) -> None:
         """End the training. Its checkpoints stay until the run is done."""
         self._drop_resumption()
+        self._sigterm.end()
         if _latest.get(os.getpid()) is self:
             del _latest[os.getpid()]
         if self._has_begun and self._channel.status.is_training:
@@ -402,10 +408,13 @@ class Autosave:
     def _begin_training(self) -> None:
         loops = self._list_loops()
         self._has_begun = True
+        self._sigterm.begin()
         self._trainable = list_trainable(self.state)
         if self._declared is None:
             self._first_loops = loop_position.describe_loops(loops)
             self._variables = ScriptVariables(self.state, [loop.path for loop in loops])
+        if self.state.frozen is not None:
+            self.state.frozen.begin_training()
         self.audit.begin_training()
         self._check_at_s = time.monotonic() + FIRST_CHECK_S
         self._step_s = 0.0
@@ -428,6 +437,7 @@ class Autosave:
         own = resumption.find_difference(loops, self._epoch_start, order, self._held.stream, sum_weights(self.state))
         if difference := _find_first(self._peers.gather(own)):
             self._restart(difference)
+        self._require_same_frozen(resumption)
         self._step = manifest.step
         self._channel.status.saved_at = time.time()
         self._begin_training()
@@ -440,6 +450,17 @@ class Autosave:
         self.resumption = None
         if resumption.is_resized:
             self._say(f"that step had {manifest.world_size} ranks, so the {self._world_size} ranks get other batches")
+
+    def _require_same_frozen(self, resumption: Resumption) -> None:
+        if self.state.frozen is None:
+            return
+        with use_device(self._device):
+            own = self.state.frozen.find_difference()
+        if difference := _find_first(self._peers.gather(own)):
+            raise LoopError(
+                f"the checkpoint {resumption.checkpoint.path} cannot be continued, because {difference}. To train from "
+                f"the first step instead, delete the run's folder `{AUTOSAVE_PART}`."
+            )
 
     def _audit_resumption(self, resumption: Resumption) -> str:
         record = resumption.record
@@ -594,6 +615,7 @@ class Autosave:
     def _wait_for_sigterm(self) -> None:
         """Begin no further step, and then let the signal have its usual effect."""
         received: list[int] = []
+        self._sigterm.end()
         handler = signal.getsignal(signal.SIGTERM)
         if callable(handler) and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, lambda number, _: received.append(number))

@@ -16,12 +16,16 @@ import psutil
 
 from ripieno.orchestrator.engine.core.messages import AUTOSAVE_AGE, AUTOSAVE_DURATION, AUTOSAVES
 from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
+from ripieno.orchestrator.scripts.launch.deferred_files import DeferredFiles
 
 AUTOSAVE = "RIPIENO_AUTOSAVE"
 """The variable with the `AutosaveSettings` of a command's processes."""
 
 REACHED_FILE = "latest-step"
 """Beside the checkpoints: the number of steps that the latest start has finished."""
+
+REFUSAL = "not-resumable"
+"""Beside the checkpoints: why they are not used."""
 
 MANIFEST = "manifest.json"
 """In each checkpoint: the list of its files."""
@@ -106,6 +110,10 @@ class RankChannel:
     def is_stop_requested(self) -> bool:
         return (self._folder / "stop").exists()
 
+    def is_terminating(self) -> bool:
+        """Return whether the node has begun to send SIGTERM."""
+        return (self._folder / "terminating").exists()
+
     @property
     def has_trained(self) -> bool:
         """True if this rank has trained in this start of the command, perhaps in an earlier process."""
@@ -148,6 +156,11 @@ class NodeChannel:
         return any(status.needs_restart for status in self._read_statuses())
 
     @property
+    def is_downloading(self) -> bool:
+        """True while a rank waits for a file of its checkpoint."""
+        return self.settings.is_mirrored and bool(DeferredFiles(Path(self.settings.folder)).list_wanted())
+
+    @property
     def has_unreached_checkpoint(self) -> bool:
         """True if an earlier start has saved, and no rank of this one has come to its loop."""
         has_saved = bool(self.settings.folder) and any(Path(self.settings.folder).glob(f"*/{MANIFEST}"))
@@ -156,6 +169,10 @@ class NodeChannel:
     def request_stop(self) -> None:
         with suppress(OSError):
             (self._folder / "stop").touch()
+
+    def announce_sigterm(self) -> None:
+        with suppress(OSError):
+            (self._folder / "terminating").touch()
 
     def make_variables(self) -> dict[str, str]:
         """Call it just before the ranks start."""
