@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from zipfile import ZIP_DEFLATED, ZIP_STORED
 
@@ -17,7 +18,8 @@ from ripieno.orchestrator.errors import BadInput
 MAX_PACKAGE_BYTES = 100 << 20
 """Size limit of a package, which is meant for code rather than data."""
 
-GENERATED = ("__pycache__", "node_modules", "runs", "mlartifacts", "mlflow.db")
+MLFLOW_DATABASE = ("mlflow.db", "mlflow.db-journal", "mlflow.db-wal", "mlflow.db-shm")
+GENERATED = ("__pycache__", "node_modules", "runs", "mlartifacts", *MLFLOW_DATABASE)
 """Files and folders that are left out unless Git tracks them, like hidden ones and virtual environments."""
 
 ACCESS_KEYS, MAX_ACCESS_BYTES = {"address", "token", "certificate"}, 1 << 16
@@ -79,11 +81,26 @@ def pack_folder(
     Raises:
         FolderTooLarge: The files exceed `MAX_PACKAGE_BYTES`.
     """
+    required = set(required)
     files = {*list_package_files(folder, warn), *required} - replaced.keys()
-    if (size := sum((folder / file).stat().st_size for file in files)) > MAX_PACKAGE_BYTES:
+    size = 0
+    for name in files:
+        with _skip_if_deleted(name, required):
+            size += (folder / name).stat().st_size
+    if size > MAX_PACKAGE_BYTES:
         raise FolderTooLarge(str(folder), size)
-    names = sorted({*files, *replaced})
-    return zip_contents(((name, replaced.get(name) or read_content(folder / name)) for name in names), compression)
+
+    def read_files() -> Iterator[tuple[str, FileContent]]:
+        for name in sorted({*files, *replaced}):
+            with _skip_if_deleted(name, required):
+                yield name, replaced.get(name) or read_content(folder / name)
+
+    return zip_contents(read_files(), compression)
+
+
+def _skip_if_deleted(name: str, required: Collection[str]) -> AbstractContextManager[None]:
+    """A running program may delete its temporary file after the folder was listed."""
+    return nullcontext() if name in required else suppress(FileNotFoundError)
 
 
 def list_package_files(folder: Path, warn: Callable[[str], None] = lambda message: None) -> Sequence[str]:
@@ -157,10 +174,10 @@ def _is_excluded(folder: Path, name: str, omit: Callable[[Path, str], None]) -> 
 
 
 def _is_access_file(file: Path) -> bool:
-    if not file.is_file() or file.stat().st_size > MAX_ACCESS_BYTES:
-        return False
     try:
+        if not file.is_file() or file.stat().st_size > MAX_ACCESS_BYTES:
+            return False
         content = json.loads(file.read_bytes())
-    except (ValueError, RecursionError):
+    except (FileNotFoundError, ValueError, RecursionError):
         return False
     return isinstance(content, dict) and content.keys() >= ACCESS_KEYS
