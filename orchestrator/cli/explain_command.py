@@ -9,7 +9,7 @@ import yaml
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from ripieno.orchestrator.cli.new_project import FILES, TASKS
+from ripieno.orchestrator.cli.new_project import FILES, TASKS, list_specs
 from ripieno.orchestrator.cli.run_output_formatting import render_pairs
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.spec.json_schema_lookup import (
@@ -88,7 +88,7 @@ def list_key_facts(keys: Keys) -> Iterator[tuple[str, str]]:
 def _find_example(keys: Keys) -> str:
     """Return an example value as YAML: a template's value, else a non-default choice, else the default, else ""."""
     for template in TASKS:
-        value = yaml.safe_load((FILES / f"{template}.yaml").read_text(encoding="utf-8"))
+        value = yaml.safe_load((FILES / list_specs(template)[0]).read_text(encoding="utf-8"))
         for key in keys:
             value = value.get(key) if isinstance(value, dict) else None
         if value is not None:

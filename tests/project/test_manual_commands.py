@@ -46,6 +46,9 @@ TYPED = (
 )
 """Pages, and the READMEs of examples."""
 
+UNTYPED_FOLDERS = ("benchmarks", "multi_node")
+"""The multi-node example needs a cluster; test_multi_node_example.py runs it."""
+
 TUTORIALS = (
     "quickstart.md",
     "tutorial-script.md",
@@ -129,8 +132,7 @@ def write_merge_inputs(folder: Path) -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "page",
-    # The multi-node example needs a cluster; test_multi_node_example.py runs it.
-    [page for page in (*PAGES, *EXAMPLES) if page.name in TYPED and page.parent.name != "multi_node"],
+    [page for page in (*PAGES, *EXAMPLES) if page.name in TYPED and page.parent.name not in UNTYPED_FOLDERS],
     ids=lambda page: f"{page.parent.name}/{page.name}",
 )
 def test_the_commands_of_a_page_run(page: Path, tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ def test_the_readmes_spec_trains_on_one_gpu_with_the_hint_that_it_gets(tmp_path)
     words = ["run", "train.yaml", *UNTRACKED, "--set", "train.epochs=1"]
     _, output = standin.run_ripieno(*words, "--check", folder=tmp_path, gpus=1)
     hints = re.findall(r"--set\s+(resources\S+\d)", output)
-    assert hints == ["resources.per_worker.gpu=0.33"], output
+    assert hints == ["resources.per_worker.gpu=0.333"], output
     status, output = standin.run_ripieno(*words, "--set", *hints, folder=tmp_path, gpus=1)
     assert status == 0, output
     assert "gpus_unused" not in output
