@@ -51,8 +51,8 @@ def _iter_imports(tree: ast.Module) -> Iterator[str]:
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.module:
-            yield node.module
-            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+            names = (f"{node.module}.{alias.name}" for alias in node.names)
+            yield from (name if _find_file(name) else node.module for name in names)
 
 
 def _is_main_block(statement: ast.stmt) -> bool:
