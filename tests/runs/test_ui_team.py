@@ -155,9 +155,11 @@ def test_why_a_run_failed(page):
 
 def test_how_a_search_is_going(page, team):
     trials = read_results(team, "lr-sweep", "trials")
+    chosen = min(trials, key=lambda row: row["value"])
 
     def rank(column, most_lr=1.0):
-        return [str(row["trial"]) for row in sorted(trials, key=lambda row: row[column]) if row["config.lr"] < most_lr]
+        rows = (row for row in sorted(trials, key=lambda row: row[column]) if row["config.lr"] < most_lr)
+        return [f"{row['trial']} chosen" if row is chosen else str(row["trial"]) for row in rows]
 
     follow(page, "lr-sweep")
     wait_for_charts(page)
