@@ -103,19 +103,26 @@ def test_a_run_waits_for_capacity_grows_loses_a_node_and_equals_its_replay(
 ) -> None:
     """When a node is lost the other is full, so required members preempt optional ones.
 
-    The second loss is announced.
+    Only the last loss is not announced. If Ray then gives the first free CPU to the aggregator, the lost worker does
+    not preempt an equivalent one, so any worker may be the one that remains.
     """
     nodes: list[Any] = []
-    removals = iter([partial(cluster.remove_node, allow_graceful=False), partial(drain, cluster)])
+    removals = iter([partial(drain, cluster), partial(cluster.remove_node, allow_graceful=False)][-losses:])
+    doomed: list[str] = []  # the members of each node that is lost
 
     def add_node() -> None:
         nodes.append(cluster.add_node(num_cpus=2, object_store_memory=100 << 20, include_log_monitor=False))
+
+    def grow() -> None:
+        doomed.extend(script.present)
+        add_node()
 
     def lose_node() -> None:
         next(removals)(nodes.pop(0))
 
     def at_minimum(run: ActionScript) -> bool:
-        return run.present == {AGGREGATOR_0, "worker-0"} and run.rounds >= 3
+        has_moved = sum(left.cause is Cause.LOST_NODE for left in run.departures) == len(doomed)
+        return has_moved and AGGREGATOR_0 in run.present and len(run.present) == 2 and run.rounds >= 3
 
     def at_maximum(run: ActionScript) -> bool:
         return run.used == {*WORKERS}
@@ -126,13 +133,14 @@ def test_a_run_waits_for_capacity_grows_loses_a_node_and_equals_its_replay(
         with pytest.raises(NoPlace, match=r" 1 s.*`ripieno resume r`"):
             start(make_spec(tmp_path, epochs=20), open_pool=on_cluster, name="r")
     add_node()
-    script = ActionScript([*[(at_minimum, add_node), (at_maximum, lose_node)] * losses, (at_minimum, paced.unlink)])
+    script = ActionScript([*[(at_minimum, grow), (at_maximum, lose_node)] * losses, (at_minimum, paced.unlink)])
     outcome = resume(tmp_path / "runs" / "r", open_pool=on_cluster, observers=[script])
     assert not script.acts, "the run ended before all faults were injected"
     lost = [left for left in script.departures if left.cause is Cause.LOST_NODE]
-    assert sorted(left.worker for left in lost) == sorted([AGGREGATOR_0, "worker-0"] * losses)
+    assert sorted(left.worker for left in lost) == sorted(doomed)
     preempted = [left.worker for left in script.departures if left not in lost]
-    assert sorted(preempted) == sorted(["worker-1", "worker-2"] * losses)
+    assert {*preempted} <= {"worker-1", "worker-2"}
+    assert len(preempted) in (2 * losses - 1, 2 * losses)
     assert outcome.outcome == "done", outcome.reason
     again = replay(outcome.folder)
     assert again.same
