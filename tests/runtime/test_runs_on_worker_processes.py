@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -58,6 +59,8 @@ class MemberKiller:
         if self.rounds >= STEPS and self.victim:
             os.kill(self.processes.pids()[self.victim], signal.SIGKILL)
             self.victim = ""
+        if len(self.arrivals) < len({*self.arrivals}) + len(self.departures):
+            time.sleep(0.25)  # or a short run could end before the replacement joins
 
 
 @pytest.fixture
