@@ -211,6 +211,8 @@ def _skip_lasting_stragglers(decision: Decision, stragglers: int, times: RoundTi
     if not stragglers:
         return decision
     k = max(times.n - stragglers, 1)
+    if decision.wait_for < k and not decision.backups:  # heavy tails make even fewer gradients pay
+        return decision
     return Decision(k, f"{stragglers} of {times.n} workers are slow at present, so the first gradients are used")
 
 
