@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NoReturn, TypeVar
 
 import typer
+from msgspec import structs
 from rich.console import Console
 
 from ripieno.cluster.text_sanitizing import sanitize_text
@@ -25,7 +26,7 @@ from ripieno.orchestrator.runs.client.controller_client import Client
 from ripieno.orchestrator.runs.client.credentials_file import ControllerUnreachable
 from ripieno.orchestrator.runs.client.errors import TooManyRequests
 from ripieno.orchestrator.runs.client.response_types import SubmittedRun
-from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES, Status
+from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES, Status, explain_halted_parent
 from ripieno.orchestrator.runs.terminal import open_block_view
 
 EXIT_CODES = {Status.DONE: 0, Status.FAILED: 1, Status.CANCELLED: 130}
@@ -84,8 +85,16 @@ def follow_table(client: Client, names: Sequence[str]) -> list[SubmittedRun]:
             unfinished = [run for run in runs if run.status not in FINISHED_STATUSES]
             are_explained = all(run.is_blocked and run.why for run in unfinished)
             if are_explained and ask(partial(find_halted, client, names)) >= {run.run for run in unfinished}:
-                return runs
+                return [ask(partial(_explain_halt, client, run)) for run in runs]
             time.sleep(POLL_INTERVAL_S)
+
+
+def _explain_halt(client: Client, run: SubmittedRun) -> SubmittedRun:
+    """The controller revises a run's reason only in the pass after its parent's end."""
+    if run.status in FINISHED_STATUSES:
+        return run
+    statuses = {parent.run: parent.status for parent in client.describe(run.after, skip_unknown=True)}
+    return structs.replace(run, why=explain_halted_parent(statuses) or run.why)
 
 
 def find_halted(client: Client, names: Sequence[str]) -> set[str]:

@@ -11,11 +11,8 @@ from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_transitions import RunTransitions
 from ripieno.orchestrator.controller.waiting_reasons import format_names
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.orchestrator.runs.client.run_status import Status
+from ripieno.orchestrator.runs.client.run_status import HALTED, Status, explain_halted_parent
 from ripieno.orchestrator.runs.replay.parent_runs import explain_unfinished
-
-HALTED = {Status.FAILED: "failed", Status.CANCELLED: "was cancelled", Status.PAUSED: "is paused"}
-"""Descriptions of the statuses that only a user can end."""
 
 
 def review_blocked_runs(entries: Sequence[Entry], queue: Queue, runs: RunTransitions, now_s: float) -> list[Entry]:
@@ -48,7 +45,4 @@ def review_blocked_runs(entries: Sequence[Entry], queue: Queue, runs: RunTransit
 
 
 def _explain_block(pending: Mapping[str, Status]) -> str:
-    for name, status in pending.items():
-        if status in HALTED:
-            return f"waits for {name}, which {HALTED[status]}; this run starts once {name} is resumed and done"
-    return f"waits for {format_names(pending)}"
+    return explain_halted_parent(pending) or f"waits for {format_names(pending)}"

@@ -7,12 +7,13 @@ import time
 import pytest
 
 from ripieno.orchestrator.cli.temporary_controller import delete_without_controller
-from ripieno.orchestrator.cli.watch_command import find_halted
+from ripieno.orchestrator.cli.watch_command import find_halted, follow_table
 from ripieno.orchestrator.controller.admin_settings import TeamPolicy, save_setting
 from ripieno.orchestrator.controller.run_queue import Attachment, Queue
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.runs.client.errors import Refused
+from ripieno.orchestrator.runs.client.run_status import Status
 from ripieno.orchestrator.runs.client.submission import label_files
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.spec import SpecInvalid
@@ -63,6 +64,19 @@ def test_a_child_holds_nothing_and_starts_once_its_failed_parent_is_resumed_and_
     cluster.look(later_s + 2)
     assert {*cluster.engines.running} == {"child"}
     assert client.run("child").waited_s == 0
+
+
+def test_a_watch_names_a_parent_that_has_ended_since_the_controllers_last_pass(controlled):
+    client = controlled.client
+    client.submit(COMMAND, name="parent")
+    client.submit(COMMAND, name="child", after=["parent"])
+    Cluster(controlled.queue).look(time.time())
+    controlled.queue.change("parent", status=Status.FAILED)
+    assert "failed" not in client.run("child").why
+
+    parent, child = follow_table(client, ["parent", "child"])
+    assert (parent.status, child.status) == ("failed", "waiting")
+    assert "failed" in child.why
 
 
 @pytest.mark.slow

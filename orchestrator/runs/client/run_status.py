@@ -1,5 +1,6 @@
 """Actual and requested states of a submitted run."""
 
+from collections.abc import Mapping
 from enum import StrEnum
 
 
@@ -28,3 +29,14 @@ class DesiredState(StrEnum):
 
 FINISHED_STATUSES = (Status.DONE, Status.FAILED, Status.CANCELLED)
 """Statuses of a finished run."""
+
+HALTED = {Status.FAILED: "failed", Status.CANCELLED: "was cancelled", Status.PAUSED: "is paused"}
+"""Descriptions of the statuses that only a user can end."""
+
+
+def explain_halted_parent(parents: Mapping[str, Status]) -> str:
+    """Return why a run with these parents cannot start unless a user resumes one, or ""."""
+    for name, status in parents.items():
+        if status in HALTED:
+            return f"waits for {name}, which {HALTED[status]}; this run starts once {name} is resumed and done"
+    return ""
