@@ -10,7 +10,7 @@ this module knows what a version means. Other code asks for a change by name:
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
-BEHAVIOR: Final = 7
+BEHAVIOR: Final = 8
 """The version of new runs, and the newest one that this code can read."""
 
 FIRST_BEHAVIOR: Final = 1
@@ -406,3 +406,13 @@ reuses_built_subnets = _since(7)
 
 decides_output_kind = _since(7)
 """`predict`, ensembles and a model's description find out what the model returns, instead of assuming logits."""
+
+# -- Version 8: held-out data ------------------------------------------------------------------------------------------
+
+# -- Version 8: training -----------------------------------------------------------------------------------------------
+
+# -- Version 8: tasks and their data -----------------------------------------------------------------------------------
+
+# -- Version 8: search and merge ---------------------------------------------------------------------------------------
+
+# -- Version 8: predictions --------------------------------------------------------------------------------------------
