@@ -114,6 +114,7 @@ def format_event(level: str, event: Mapping[str, Any]) -> str:
     """
     fields = {key: _format_field(value) for key, value in event.items() if value not in (None, "", {})}
     name, trace = fields.pop("event"), fields.pop("exception", "")
+    fields.pop("kind", None)  # of a warning, for programs
     text = fields.pop("message", "") or re.sub(
         r"{(\w+)}", lambda found: fields.pop(found[1], ""), SENTENCES.get(name, name.replace("_", " "))
     )

@@ -23,7 +23,9 @@ def _reset_logging():
 def test_every_event_has_a_sentence_or_its_own_message():
     files = [file for package in ("orchestrator", "cluster") for file in (ROOT / package).rglob("*.py")]
     source = "".join(file.read_text() for file in files if file.parent.name != "tracking")  # it has its own log file
-    calls = re.findall(r'(?:log|logger\(\))\.(?:info|warning|error|exception)\(\s*"(\w+)",?\s*(.*)', source)
+    calls = re.findall(
+        r'(?:log|logger\(\)|Warn\.\w+)\.(?:info|warning|error|exception|emit)\(\s*"(\w+)",?\s*(.*)', source
+    )
     assert {event for event, fields in calls if "message=" not in fields} == {*SENTENCES, *ROUTINE_EVENTS}
 
 
