@@ -18,6 +18,7 @@ import ray.tune
 from ray.tune.result import DEFAULT_METRIC
 
 from ripieno._api import run_functions, searching
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.storage.run_lookup import LAST, find_run
 from ripieno.orchestrator.errors import BadInput, ObjectiveNotPicklable, RunFailed
 from ripieno.orchestrator.runs.compat import stored_tune_experiments
@@ -389,12 +390,14 @@ def _load_analysis(experiment: Path) -> ray.tune.ExperimentAnalysis:
 def _warn_of_problems(advisor: TuneAdvisor, analysis: ray.tune.ExperimentAnalysis) -> None:
     if failed := [trial for trial in analysis.trials if trial.status == "ERROR"]:
         cause = str(failed[0].get_error()).strip().rpartition("\n")[2]
-        warnings.warn(f"{len(failed)} trials failed; the first with {cause}", stacklevel=5)
+        Warn.RECOVERED.issue(f"{len(failed)} trials failed; the first with {cause}", stacklevel=5)
     metric = advisor.lifecycle.user.scheduler.metric
     reported = [trial.metric_analysis for trial in analysis.trials if trial.metric_analysis]
     is_own = isinstance(metric, str) and metric not in (DEFAULT_METRIC, *advisor.experiment.trial_settings.metrics)
     if is_own and reported and not any(metric in metrics for metrics in reported):
-        warnings.warn(f"no trial reported {metric}, the scheduler's metric, so it could not use it", stacklevel=5)
+        Warn.UNUSED.issue(f"no trial reported {metric}, the scheduler's metric, so it could not use it", stacklevel=5)
     is_pbt = isinstance(advisor.lifecycle.user.scheduler, ray.tune.schedulers.PopulationBasedTraining)
     if is_pbt and not any(trial.checkpoint for trial in analysis.trials):
-        warnings.warn("no trial reported a checkpoint, so PopulationBasedTraining changed nothing", stacklevel=5)
+        Warn.AS_WRITTEN.issue(
+            "no trial reported a checkpoint, so PopulationBasedTraining changed nothing", stacklevel=5
+        )

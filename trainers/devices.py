@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 from functools import cache
 from math import inf
 from time import perf_counter, sleep
 from typing import Any
 
 import torch
+
+from ripieno._shared.warning_kinds import Warn
 
 POLL_S = 0.0002
 CALIBRATION_CYCLES = 10_000_000
@@ -34,7 +35,7 @@ def get_memory_bytes(device: torch.device) -> int:
 def limit_memory(device: torch.device, fraction: float) -> None:
     """Let this process allocate only a fraction of the current device's memory, so that it cannot starve others."""
     if (set_fraction := getattr(torch.get_device_module(device), "set_per_process_memory_fraction", None)) is None:
-        logging.getLogger("ripieno").warning(
+        Warn.SLOWER.log(
             "torch cannot limit the memory of a shared %s device, so one worker may use up the memory that the other "
             "workers on that device need. If memory runs out, use fewer workers per device.",
             device.type,

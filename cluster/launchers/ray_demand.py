@@ -21,6 +21,7 @@ from typing import IO, TypeAlias
 import msgspec
 import structlog
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.cluster.launchers.cluster_state import ClusterState
 from ripieno.cluster.launchers.launcher_interface import ResourceRequest
@@ -56,7 +57,7 @@ class Demand:
     def update(self, gangs: Gangs) -> Mapping[str, Outlook]:
         """Replace the demand, and return what is known about the gangs that are pending. Call it regularly."""
         if self._process is not None and (code := self._process.poll()) is not None:
-            _log.warning("cluster_not_asked", reason=f"the process that asks for nodes exited with code {code}")
+            Warn.WAITING.emit("cluster_not_asked", reason=f"the process that asks for nodes exited with code {code}")
             self._process = None
         if self._process is None:
             if not gangs or time.monotonic() < self._started_s + RETRY_S:

@@ -22,6 +22,7 @@ from typing import Any, TypeAlias
 import ray
 import structlog
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.gpu_probe import ProbeResult
 from ripieno.cluster.gpu_visibility import NO_GPUS, hides_unreserved_gpus
@@ -435,7 +436,7 @@ class RayLauncher:
         if not reservation.wait(PLACEMENT_WAIT_S):
             reservation.close()
             return False
-        log.warning(
+        Warn.RECOVERED.emit(
             "member_moved", member=allocation.member.name, because=f"the member {reason} on node {_format_nodes(nodes)}"
         )
         allocation.next_reservation = reservation
@@ -469,7 +470,7 @@ class RayLauncher:
         if pause_s is None:
             log.error("member_given_up", member=name, reason=reason)
         else:
-            log.warning("member_restarted", member=name, reason=reason)
+            Warn.RECOVERED.emit("member_restarted", member=name, reason=reason)
             self._restarts.append((time.monotonic() + pause_s, allocation))
 
     def _request_move(self, member: str, choose_place: ChoosePlace) -> None:
@@ -559,7 +560,9 @@ class RayLauncher:
                 self._relocate(call_ref, "moved off a draining node", watcher)
 
     def _report_drain(self, launch: Launch, watcher: Watcher) -> None:
-        log.warning("node_draining", member=launch.allocation.member.name, node=_format_nodes(launch.get_nodes()))
+        Warn.RECOVERED.emit(
+            "node_draining", member=launch.allocation.member.name, node=_format_nodes(launch.get_nodes())
+        )
         self._noticed.add(launch.id)
         if launch.allocation.member.evictable and not launch.allocation.member.independent:
             for other in (other for other in self._running.values() if not self._is_draining(other)):
@@ -592,7 +595,7 @@ class RayLauncher:
                 )
                 self._stack.callback(allocation.next_reservation.close)
             elif not allocation.next_reservation.is_pending():
-                log.warning(
+                Warn.RECOVERED.emit(
                     "member_moved",
                     member=allocation.member.name,
                     because="its Ray placement group does not fit on the current nodes, so Ripieno "
@@ -692,7 +695,7 @@ def _list_host_needs(member: Member) -> Sequence[ResourceRequest]:
 
 @cache
 def _warn_of_hidden_gpus() -> None:
-    log.warning(
+    Warn.SLOWER.emit(
         "gpus_hidden",
         message="this run reserved no GPU, so it cannot see those of its node",
         so="to use them, submit a command with --gpus N, or set resources.per_worker.gpu",

@@ -20,9 +20,9 @@ from typing import Any, ParamSpec, TypeVar
 
 import psutil
 import ray
-import structlog
 from packaging.version import Version
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.launchers.cluster_load import ClusterLoad, NodeLoad
 from ripieno.cluster.launchers.cluster_state import PLANNED_DEATHS, ClusterState, NodeState, parse_resources
 from ripieno.cluster.launchers.errors import NoCluster, VersionUnsupported
@@ -60,7 +60,7 @@ def _require_supported_ray() -> None:
 @cache
 def _warn_once(error: str) -> None:
     so = "runs work, but may not see drain notices, other jobs' reservations or the autoscaler's state"
-    structlog.get_logger().warning("ray_internals_changed", version=ray.__version__, error=error, so=so)
+    Warn.SLOWER.emit("ray_internals_changed", version=ray.__version__, error=error, so=so)
 
 
 @contextmanager

@@ -13,10 +13,10 @@ from secrets import token_hex
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 import ray
-import structlog
 from ray.util.placement_group import placement_group, placement_group_table, remove_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.gpu_probe import MEMORY_S, PROBE_S, ProbeResult
 from ripieno.cluster.gpu_visibility import CUDA_VARIABLE
 from ripieno.cluster.launchers.cluster_state import ClusterState
@@ -40,8 +40,6 @@ PLACEMENT_WAIT_S = 1.0
 
 INFEASIBLE_S = 10.0
 """Time for which the autoscaler of an empty cluster must reject a group, before that is final."""
-
-_log = structlog.get_logger(__name__)
 
 
 class Outlook(NamedTuple):
@@ -183,7 +181,7 @@ class Reservation:
                 )
             if outlook.cause not in logged and waited_s > 2 * PLACEMENT_WAIT_S:
                 logged.add(outlook.cause)
-                _log.warning("resources_awaited", needed=needed, because=outlook.cause)
+                Warn.WAITING.emit("resources_awaited", needed=needed, because=outlook.cause)
 
     def assess(self, state: ClusterState) -> Outlook:
         """Explain why the group is pending. Call it regularly.

@@ -10,8 +10,7 @@ from contextlib import suppress
 from math import inf
 from typing import NamedTuple
 
-import structlog
-
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.shared_memory import Draft, SharedFolder, SharedMemoryFull, ValueConflict, is_valid_name
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.cluster.worker_connections.chunked_tensor_transfer import (
@@ -30,8 +29,6 @@ from ripieno.protos import ripieno_pb2 as pb
 OPTIMISM = 0.95
 """Discount applied for each skipped upload, so that a link that was slow once is eventually measured again."""
 
-
-log = structlog.get_logger(__name__)
 
 MAX_OUTBOX = 4096
 """Maximum queued messages for a worker. A worker that exceeds it is not reading and is disconnected."""
@@ -333,7 +330,7 @@ class Peer:
                 return
             self._folder.replace(chunk.name, draft)
         except (TransferFailed, SharedMemoryFull, OSError) as error:
-            log.warning("value_not_collected", worker=self.worker, value=chunk.name, reason=str(error))
+            Warn.RECOVERED.emit("value_not_collected", worker=self.worker, value=chunk.name, reason=str(error))
         self._end_deferral([chunk.name])
 
     def _end_deferral(self, names: Collection[str]) -> None:

@@ -13,8 +13,8 @@ from threading import Thread
 from typing import Any, Protocol
 
 import grpc
-import structlog
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
 from ripieno.cluster.worker_connections.addresses_and_credentials import SessionCredentials
@@ -52,9 +52,6 @@ HELLO_S = 10.0
 CLOSE_S = 2.0
 SUSPENDED_CHECKS = 3
 """Consecutive checks, two per heartbeat, after which a suspended local process counts as lost."""
-
-
-log = structlog.get_logger(__name__)
 
 
 class Listener(Protocol):
@@ -252,7 +249,7 @@ class SessionServer:
             await self._throttle_site(site)
         reason = sanitize_text(check_hello(hello) or self._authorize_hello(hello, site), MAX_REASON_CHARS)
         if reason:
-            log.warning(
+            Warn.REFUSED.emit(
                 "session_refused",
                 worker=sanitize_text(hello.worker, MAX_SHOWN_CHARS),
                 peer=site or context.peer(),
@@ -339,7 +336,9 @@ class SessionServer:
         if message.epoch != stream.epoch:
             self.foreign += 1
             if not stream.unexpected:
-                log.warning("foreign_message_ignored", worker=peer.worker, epoch=message.epoch, current=stream.epoch)
+                Warn.REFUSED.emit(
+                    "foreign_message_ignored", worker=peer.worker, epoch=message.epoch, current=stream.epoch
+                )
             stream.count_unexpected()
             return True
         body = message.WhichOneof("body")
@@ -357,7 +356,7 @@ class SessionServer:
             reason = sanitize_text(message.goodbye.reason, MAX_REASON_CHARS)
             peer.leave_reason = f"the worker disconnected: {reason}"
             if peer.site and self._sites is not None and reason.startswith(DECLINED):
-                log.warning("site_declined", worker=peer.worker, reason=reason.removeprefix(DECLINED))
+                Warn.REFUSED.emit("site_declined", worker=peer.worker, reason=reason.removeprefix(DECLINED))
                 self._sites.refused(peer.worker, reason)
             return False
         elif body == "relay" and not peer.site:

@@ -21,6 +21,7 @@ from urllib.parse import unquote
 
 import structlog
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.certificates import CertificateInvalid, Identity, load_server, parse_site_uris
 from ripieno.cluster.worker_connections.addresses_and_credentials import Address
 from ripieno.cluster.worker_connections.federated_site_authentication import Sites
@@ -147,7 +148,7 @@ class TlsProxy:
             try:
                 connection, address = await loop.sock_accept(self._listener)
             except OSError as error:
-                log.warning("site_not_accepted", reason=str(error))
+                Warn.RECOVERED.emit("site_not_accepted", reason=str(error))
                 await asyncio.sleep(ACCEPT_PAUSE_S)
                 continue
             await asyncio.sleep(0)  # accept() does not yield while connections are queued
@@ -193,7 +194,7 @@ class TlsProxy:
             transport.abort()
 
     def _report_rejection(self, peer: str, reason: str) -> None:
-        log.warning("site_refused", peer=peer, reason=reason)
+        Warn.REFUSED.emit("site_refused", peer=peer, reason=reason)
         self._report(peer.rpartition(":")[0], reason)
 
     def _check_connection(self, sites: tuple[str, ...]) -> str:
@@ -299,7 +300,7 @@ class ServerTls:
                 self._context = _make_context(load_server(self._identity.folder, self._host))
                 log.info("certificates_renewed", folder=str(self._identity.folder))
         except (CertificateInvalid, OSError) as error:
-            log.warning("certificates_not_renewed", reason=str(error))
+            Warn.RECOVERED.emit("certificates_not_renewed", reason=str(error))
         return self._context
 
 

@@ -5,12 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-import structlog
-
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.controller.run_queue import Queue
 
 MIN_JUMP_S = 30.0
-_log = structlog.get_logger()
 
 
 class LeaderClock:
@@ -31,7 +29,7 @@ class LeaderClock:
         if self._offset_s is None:  # the previous leader's clock may have been ahead
             self._queue.shift_times(0.0, now_s)
         elif abs(jump_s := offset_s - self._offset_s) >= MIN_JUMP_S:
-            _log.warning("clock_jumped", seconds=round(jump_s))
+            Warn.RECOVERED.emit("clock_jumped", seconds=round(jump_s))
             self._queue.shift_times(jump_s, now_s)
         self._offset_s = offset_s
         return now_s

@@ -8,6 +8,7 @@ from contextlib import suppress
 import structlog
 from msgspec import structs
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.launchers import ResourceRequest
 from ripieno.cluster.launchers.node_grant import Grant
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
@@ -283,7 +284,7 @@ class RunTransitions:
         why = f"the run's main process did not stop within {STOP_GRACE_S / 60:g} minutes and is being killed"
         if entry.why == why:
             return entry
-        _log.warning("run_killed", run=entry.run, why=why)
+        Warn.RECOVERED.emit("run_killed", run=entry.run, why=why)
         return self.update(entry, why=why)
 
     def take_back(self, entry: Entry, now_s: float) -> Entry:

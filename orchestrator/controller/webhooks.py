@@ -10,9 +10,9 @@ from typing import Any
 from urllib.error import HTTPError
 from urllib.request import HTTPRedirectHandler, Request, build_opener
 
-import structlog
 from sqlalchemy import Column, Double, Insert, Integer, MetaData, String, Table, delete, insert, select, update
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.controller import prometheus_metrics
 from ripieno.orchestrator.controller.admin_settings import TeamPolicy, Webhook, load_setting
 from ripieno.orchestrator.controller.database import SafeString
@@ -32,7 +32,6 @@ _TABLE = Table(
     Column("attempts", Integer, nullable=False),
     Column("due_s", Double, nullable=False),
 )
-_log = structlog.get_logger()
 
 
 def build_notifications(entry: Entry, webhooks: Mapping[str, Webhook], hung_s: float | None = None) -> Sequence[Insert]:
@@ -95,7 +94,7 @@ def deliver_notifications(queue: Queue, now_s: float) -> None:
             prometheus_metrics.WEBHOOK_FAILURES.inc()
     for name, error in errors.items():
         if error:
-            _log.warning("webhook_failed", webhook=name, reason=error)
+            Warn.DELAYED.emit("webhook_failed", webhook=name, reason=error)
 
 
 class _NoRedirect(HTTPRedirectHandler):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -10,6 +9,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.federate.inherited_privacy_loss import list_events, load_prior_record
 from ripieno.orchestrator.federate.natural_partition import check_clients
 from ripieno.orchestrator.federate.own_training_checks import check_own_training
@@ -101,7 +101,7 @@ def _warn_of_missing_classes(context: Context, federate: Federate) -> None:
             Split.VALIDATION, proxy.samples, proxy.balanced, not federate.has_real_sites
         ).missing
     if missing:
-        logging.getLogger("ripieno").warning(
+        Warn.WEAKER.log(
             "warning: federate.proxy has no sample of these classes: %s%s. %s Give the validation split samples of "
             "every class, and set federate.proxy.samples to several times the number of classes. For regression, make "
             "the targets floating-point.",

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import logging
 from math import ceil
 from typing import TYPE_CHECKING
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.federate.spec_validation import validate_federate
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.trainers.tasks.dataset_splits import Split
@@ -39,7 +39,7 @@ def advise_on_together(spec: Spec, context: Context) -> None:
     if steps * per_worker < MIN_STEPS or any(validate_federate(grouped)):
         return
     if gains_from_vmap(context, federate.build_arguments, local.batch_size):
-        logging.getLogger("ripieno").warning(
+        Warn.SLOWER.log(
             "note: this model is small, so federate.together: %d would probably train its clients faster. It changes "
             "only rounding and dropout masks.",
             size,

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-import structlog
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Config, Parameter, Space
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space
 from ripieno.orchestrator.engine.spaces.trial_score import WORST, to_score
@@ -136,7 +136,7 @@ def resolve_earlier_search(spec: Spec, *, warns: bool = True) -> Spec:
         trial.cause = redact_credentials(trial.cause)  # a bundle includes it
     if stored.is_partial and warns:
         message = f"search.{key}: {run} has not finished, so this search uses its {len(trials):,} trials so far"
-        structlog.get_logger().warning("training_warning", message=message)
+        Warn.WEAKER.emit("training_warning", message=message)
     update["inherited_trials"] = b64encode(zlib.compress(msgspec.msgpack.encode(trials))).decode()
     return spec.model_copy(update={"search": search.model_copy(update=update)})
 

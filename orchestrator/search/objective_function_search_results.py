@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
 from ripieno.orchestrator.engine.tensor_store.saved_checkpoints import CheckpointReplaced, copy_saved_checkpoint
 from ripieno.orchestrator.runtime.models.trial_table_rows import TRIALS, TrialRow
@@ -159,7 +160,7 @@ def _summarize_confirmation(strategy: ObjectiveTrials) -> Pairs:
         summary.append(("" if summary else "confirmation", f"trial {finalist.trial}, {repeats}: {result}"))
     if means and all(len({state.trials[n].score for n in finalist.repeats}) == 1 for finalist in finalists):
         fix = "If your code sets its own seed, take it from ripieno.get_trial().seed or $RIPIENO_SEED"
-        summary.append(("warning", f"all seeds of search.confirm gave the same results. {fix}"))
+        summary.append(Warn.AS_WRITTEN.row(f"all seeds of search.confirm gave the same results. {fix}"))
     return summary
 
 
@@ -170,5 +171,5 @@ def _summarize_choice(rows: Sequence[TrialRow], chosen: TrialRow, metric: str, f
     values = [row.value for row in rows if row.value is not None]
     if len(values) > 1 and len(set(values)) == 1:
         why = f"all {len(values):,} trials have the same {metric}; check that the hyperparameters reach your code"
-        summary.append(("warning", why))
+        summary.append(Warn.AS_WRITTEN.row(why))
     return [*summary, *summarize_front(rows, metric)]

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from math import inf, prod
 from typing import TYPE_CHECKING, Any
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.core.messages import WORKER, Json
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Domain
@@ -394,7 +394,7 @@ def _check_autohas_cost(spec: Spec, context: Context) -> Iterator[Violation]:
     if not violations and (train := context.samples(Split.TRAIN)):
         describe = describe_supernet_cost if uses_supernet(spec) else describe_short_runs_cost
         cost = describe(spec, train, context.samples(Split.VALIDATION))
-        logging.getLogger("ripieno").warning("note: this search will cost %s.", cost)
+        Warn.SLOWER.log("note: this search will cost %s.", cost)
 
 
 def _build_profile(spec: Spec) -> RunProfile:

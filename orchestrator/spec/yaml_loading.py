@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -11,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from ripieno._shared.uri_detection import describe_uri
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.spec.flower_section import build_project_spec, is_project_folder
 from ripieno.orchestrator.spec.validation_errors import (
     Keys,
@@ -93,7 +93,7 @@ def read_file(file: Path) -> Source:
 def _translate_sweep(sweep: Source) -> Source:
     reader = SweepReader(sweep.data)
     for keys, message in reader.warnings:
-        logging.getLogger("ripieno").warning("warning: %s %s", sweep.place(keys), collapse_lines(message))
+        Warn.AS_WRITTEN.log("warning: %s %s", sweep.place(keys), collapse_lines(message))
     if problems := [Problem(sweep.place(keys), keys, collapse_lines(message)) for keys, message in reader.problems]:
         raise SpecInvalid(sweep.sort_problems(problems))
     locations: dict[Keys, str] = {("search", ours): sweep.place((theirs,)) for ours, theirs in LOCATIONS.items()}

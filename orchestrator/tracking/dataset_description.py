@@ -25,6 +25,7 @@ from ripieno._shared.run_logging.data_files import (
     stamp_file,
     watch_files,
 )
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.text_sanitizing import redact, sanitize_text
@@ -152,7 +153,7 @@ def _profile_run(
     profiles = {}
     for split, scan in scans.items():
         if scan.profile.problem:
-            _log.warning("data_not_described: %s: %s", split, scan.profile.problem)
+            Warn.DELAYED.log("data_not_described: %s: %s", split, scan.profile.problem, logger="ripieno.tracking")
         files = sorted([*scan.files, *_verify_files(scan.names, stamps, started_ms)], key=lambda file: file.name)
         files = [msgspec.structs.replace(file, name=redact(file.name)) for file in files]
         is_changed = any(file.problem for file in files)  # no digest may be of what the run has not read
@@ -222,7 +223,7 @@ def _scan_splits(
     scans = {}
     for split, (profile, names) in found.items():
         if profile.problem and not stamps and not names:  # such as a site's data
-            _log.warning("data_not_described: %s: %s", split, profile.problem)
+            Warn.DELAYED.log("data_not_described: %s: %s", split, profile.problem, logger="ripieno.tracking")
             continue
         is_cached = not (profile.problem or names)  # it may come from a file that another split has read
         scans[split] = _Scan(profile, (opened if is_cached else names) | shared)

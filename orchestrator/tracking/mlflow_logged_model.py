@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from ripieno._shared.run_logging import mute_logging
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.runtime.result_files.final_results_payload import ModelFiles
 from ripieno.orchestrator.tracking.flavor_selection import write_flavor
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
@@ -22,8 +22,6 @@ EXPORT_ERROR = "ripieno.export_error"
 
 DIGEST = "ripieno.file_sha256"
 """The tag with the hash of the safetensors file. A run that lost its disk may train its last steps again."""
-
-_log = logging.getLogger("ripieno.tracking")
 
 
 class Export(NamedTuple):
@@ -42,7 +40,7 @@ def export_model(run: MlflowRun, files: ModelFiles, paths: Sequence[str]) -> Exp
             if not export_on_worker(write_flavor, files, Path(folder.name, NAME), logged):
                 write_flavor(files, paths, Path(folder.name, NAME), logged)
     except Exception as error:  # from the user's code, torch.export or transformers
-        _log.warning("export_failed", exc_info=True)
+        Warn.DELAYED.log("export_failed", exc_info=True, logger="ripieno.tracking")
         reason = " ".join(str(error).split())[:300] or type(error).__name__
         return Export(folder, f"The model could not be exported, so MLflow has only its safetensors file ({reason}).")
     return Export(folder, "")

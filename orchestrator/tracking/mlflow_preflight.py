@@ -21,6 +21,7 @@ from urllib.parse import unquote, urlencode, urlsplit
 
 import structlog
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.forkserver import ForkServer, ForkServerUnavailable
 from ripieno.orchestrator.engine.storage.mlflow_uris import (
     DATABRICKS,
@@ -87,7 +88,7 @@ def check_tracking(
     except ExperimentDeleted as deleted:
         if action != "resume":
             raise
-        _log.warning("not_recorded_until_restored", message=f"the MLflow experiment {deleted.name!r} is deleted")
+        Warn.DELAYED.emit("not_recorded_until_restored", message=f"the MLflow experiment {deleted.name!r} is deleted")
         problem = find_refusal(deleted, uri)
     if problem is None:
         return ""

@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from ripieno._shared.run_logging.data_files import WatchedFiles, watch_files
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.gpu_visibility import NO_GPUS
 from ripieno.cluster.log_streaming import redact_own_output
 from ripieno.orchestrator.engine.core.messages import MOVED_METRIC
@@ -111,7 +112,6 @@ ABANDONED = "abandoned"  # outcome of a run whose engine died; a resume continue
 ABANDONED_CAUSE = "the run's engine was killed or crashed before it recorded an outcome; resume the run"
 COLLECTORS = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
 
-_log = logging.getLogger("ripieno.tracking")
 _T = TypeVar("_T")
 
 
@@ -431,7 +431,7 @@ class Writer:
                 refusal = find_refusal(error, uri or self._uri, artifacts=self._artifact_uri)
                 reason = refusal.message if refusal else summarize_error(error)
                 if reason != self._last_error:
-                    _log.warning("attempt_failed", exc_info=True)
+                    Warn.DELAYED.log("attempt_failed", exc_info=True, logger="ripieno.tracking")
                 self._last_error = reason
                 if not attempts or self._is_permanent_error(error, refusal):
                     raise LoggingAbandoned(reason) from error
@@ -499,7 +499,7 @@ def _sample_system_metrics(inbox: Inbox, zero_ms: int) -> None:
             inbox.put(SystemMetrics(list(system.points())))
             interval_s = SUBMITTED_METRICS_INTERVAL_S if read_queue_tags() else interval_s
     except Exception:
-        _log.warning("machine_not_watched", exc_info=True)
+        Warn.DELAYED.log("machine_not_watched", exc_info=True, logger="ripieno.tracking")
 
 
 def _check_access(request: CheckAccess) -> Problem | None:

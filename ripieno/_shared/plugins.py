@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterator, Mapping
 from functools import cache, cached_property
 from importlib.metadata import entry_points
 from pkgutil import resolve_name
 from typing import Any, Generic, NamedTuple, TypeVar, cast
+
+from ripieno._shared.warning_kinds import Warn
 
 KINDS = ("quorums", "searchers", "policies", "rules", "merge_methods", "codecs", "compression_methods")
 
@@ -42,7 +43,7 @@ def plugins(kind: str) -> tuple[Plugin, ...]:
             found.append(Plugin(kind, point.name, package, point.load()))
         except Exception as error:  # third-party code may raise anything
             problem = f"{type(error).__name__}: {error}"
-            warnings.warn(f"skipping the plug-in {point.name!r} of {package}: {problem}", stacklevel=2)
+            Warn.RECOVERED.issue(f"skipping the plug-in {point.name!r} of {package}: {problem}", stacklevel=2)
             found.append(Plugin(kind, point.name, package, None, problem))
     return tuple(found)
 

@@ -18,7 +18,7 @@ class Warn(StrEnum):
     """The kind of a warning. Each method gives the warning to one audience, as in `Warn.SLOWER.log(message)`."""
 
     SLOWER = auto()
-    """The run needs more time or memory than it could, or leaves hardware idle."""
+    """The run needs more time or memory than it could, now or after an interruption, or leaves hardware idle."""
     WAITING = auto()
     """The run waits for a resource, a service or a process."""
     RECOVERED = auto()

@@ -10,6 +10,7 @@ from threading import Event, Lock, Thread
 
 import structlog
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.forkserver import Child, ChildEnded, ForkServer, ForkServerUnavailable
 from ripieno.cluster.gpu_probe import ProbeResult
 from ripieno.cluster.launchers.launcher_interface import Member, RestartPolicy, Watcher, describe_exit
@@ -144,7 +145,7 @@ class LocalProcesses:
             if pause_s is None:
                 log.error("member_given_up", member=member.name, reason=reason)
                 return
-            log.warning("member_restarted", member=member.name, reason=reason)
+            Warn.RECOVERED.emit("member_restarted", member=member.name, reason=reason)
             stop.wait(pause_s)
 
     def _register_child(self, name: str, stop: Event, pid: int, child: Child) -> None:

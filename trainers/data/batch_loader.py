@@ -11,7 +11,6 @@ import multiprocessing
 import os
 import signal
 import stat
-import warnings
 from concurrent.futures import BrokenExecutor, Future, ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import suppress
 from multiprocessing.reduction import ForkingPickler
@@ -23,6 +22,7 @@ from torch import Tensor
 from torch.multiprocessing.reductions import reduce_storage
 from torch.utils.data import Dataset, TensorDataset, default_collate
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.data.batch_collation import CPU, Collate, load_batch, map_batch
 from ripieno.trainers.data.image_dataset import Images
 from ripieno.trainers.model_execution_options import LoaderOptions
@@ -63,7 +63,7 @@ class BatchLoader:
         if (error := future.exception()) is None:
             return future.result()
         batch = self._read(indices, seed)
-        warnings.warn(f"a loader process failed, so the worker loaded the batch itself: {error!r}", stacklevel=1)
+        Warn.RECOVERED.issue(f"a loader process failed, so the worker loaded the batch itself: {error!r}")
         return batch
 
     def _read(self, indices: Tensor, seed: int) -> Any:

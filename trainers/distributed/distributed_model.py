@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import copy
 from dataclasses import dataclass, field, replace
@@ -16,6 +15,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.distributed.backend_interface import Backend
 from ripieno.trainers.distributed.ddp_and_fsdp import build_ddp_backend, build_fsdp_backend
@@ -161,7 +161,7 @@ class Gang:
             built = build_on_meta(task, arguments, context.run_seed)
             if isinstance(built, str):
                 if ranks.rank == 0:
-                    logging.getLogger("ripieno").warning(
+                    Warn.SLOWER.log(
                         "Each process builds the whole model in host memory before sharding it, because %s. "
                         "The run continues, but needs more host memory.",
                         built,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 import msgspec
 import torch
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.hooks.step_hooks import initialize_weights
 from ripieno.trainers.models.reserved_kwarg_names import COVERING
 from ripieno.trainers.operations.operation_interface import Json, Outputs
@@ -64,7 +64,7 @@ def initialize(inputs: Mapping[str, Tensors], params: Mapping[str, Json], contex
     layout = context.outline(request.model).layout
     metrics = {"parameters": float(layout.parameters), **samples}
     if layout.dtype in (torch.float16, torch.bfloat16) and not request.source:
-        logging.getLogger("ripieno").warning(
+        Warn.AS_WRITTEN.log(
             "The trainable weights are %s, so small updates will be rounded away. Return a float32 model from "
             "Task.model, and set `precision: bfloat16` in the spec for mixed precision.",
             layout.dtype,

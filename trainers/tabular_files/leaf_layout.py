@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -10,6 +9,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.errors import DataInvalid
 
 LEAF_COLUMNS = ("users", "x", "y")
@@ -46,7 +46,7 @@ def iterate_leaf_records(document: Mapping[str, Any], file: Path) -> Iterator[di
         yield from ({**shared, "x": x, "y": y} for x, y in zip(own["x"], own["y"], strict=True))
     if empty := [user for user in users if not data[user]["x"]]:
         message = "warning: %s: %d of its users, such as %r, have no samples and are skipped."
-        logging.getLogger("ripieno").warning(message, file, len(empty), empty[0])
+        Warn.UNUSED.log(message, file, len(empty), empty[0])
 
 
 def narrow_floats(kind: Any) -> Any:

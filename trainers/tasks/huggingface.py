@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.errors import PredictionsInvalid
 from ripieno.trainers.model_interface import ModelInterface, find_order, list_label_names
 from ripieno.trainers.rng_seeding import seed_shared_rngs
@@ -281,8 +282,10 @@ class HuggingFaceTask(Task):
             return {**config, "id_names": [*names, *(f"LABEL_{index}" for index in range(len(names), size))]}
         if len(known) == count:
             self._warn_once(
-                f"the labels are numbers, which are taken to mean the checkpoint's classes {known[:10]}. To confirm or "
-                "change that, set `classes` in the task."
+                Warn.AS_WRITTEN.text(
+                    f"the labels are numbers, which are taken to mean the checkpoint's classes {known[:10]}. To "
+                    "confirm or change that, set `classes` in the task."
+                )
             )
         return {**config, "numbered": True} if len(known) > count else config
 

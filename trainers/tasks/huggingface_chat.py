@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from jinja2 import TemplateError
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.model_interface import count_common
 from ripieno.trainers.standalone_predictor import (
     CHAT_COLUMNS,
@@ -75,7 +76,9 @@ def encode_conversation(task: HuggingFaceTask, row: Mapping[str, Any], column: s
         )
     if len(ids) > limit:
         task._warn_once(
-            f"some conversations exceed max_length ({limit}), and are truncated. Raise it to keep them whole."
+            Warn.AS_WRITTEN.text(
+                f"some conversations exceed max_length ({limit}), and are truncated. Raise it to keep them whole."
+            )
         )
     labels = [token if is_learned else IGNORE_INDEX for token, is_learned in zip(ids, learned, strict=True)]
     return {"input_ids": ids[kept], "labels": labels[kept]}

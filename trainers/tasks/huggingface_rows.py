@@ -11,6 +11,7 @@ import torch
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import default_collate
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.standalone_predictor import process_media
 from ripieno.trainers.tasks.huggingface_chat import encode_conversation, find_chat_column
 from ripieno.trainers.tasks.huggingface_labels import align_word_labels, get_class_id, strip_left_padding, to_python
@@ -157,7 +158,9 @@ def _locate_answer(task: HuggingFaceTask, answers: Any, context: str, tokens: An
     inside = [index for index, span in offsets.items() if span.end > start and span.start < end]
     if not inside or max(span.end for span in offsets.values()) < end:
         task._warn_once(
-            "max_length truncates some answers away, so their rows count as unanswerable. Raise it to keep them."
+            Warn.AS_WRITTEN.text(
+                "max_length truncates some answers away, so their rows count as unanswerable. Raise it to keep them."
+            )
         )
         return [0, 0]
     return [inside[0], inside[-1]]
@@ -270,8 +273,10 @@ def _fit_completion(task: HuggingFaceTask, prompt: list[int], text: str) -> tupl
     limit = task.tokenizer.model_max_length
     if len(prompt) + len(completion) > limit:
         task._warn_once(
-            f"some prompts and completions together exceed max_length ({limit}), and are truncated. "
-            "To keep them whole, raise max_length in the task."
+            Warn.AS_WRITTEN.text(
+                f"some prompts and completions together exceed max_length ({limit}), and are truncated. "
+                "To keep them whole, raise max_length in the task."
+            )
         )
     length = max(limit - len(completion), limit // 2)
     prompt = prompt[-length:] if task.tokenizer.truncation_side == "left" else prompt[:length]

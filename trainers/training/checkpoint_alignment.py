@@ -6,7 +6,6 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
-from logging import getLogger
 from typing import Any, Literal
 
 import msgspec
@@ -14,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.merging.source_alignment import STALE_BUFFER, rename_tensors
 from ripieno.trainers.merging.source_model_interface import InMemory, Source
@@ -116,7 +116,7 @@ def convert_checkpoint(module: nn.Module, layout: Layout, source: Source) -> Sou
         if not report["missing_keys"] and not any(re.search(r"\.\d+\.", name) for name in unused):  # further layers
             if unused:
                 message = "warning: the model does not use %d tensors of %s, such as %s."
-                getLogger("ripieno").warning(message, len(unused), source.name, unused[0])
+                Warn.AS_WRITTEN.log(message, len(unused), source.name, unused[0])
             return InMemory(source.name, loaded.state_dict())
     return source
 

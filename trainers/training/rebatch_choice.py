@@ -5,7 +5,6 @@ It uses the first epoch's batches and a newly built model, so a worker that star
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from copy import copy
 from dataclasses import replace
@@ -17,6 +16,7 @@ from torch import Tensor, nn
 
 from ripieno._shared.pass_planning.pass_estimation import Collation, Padding, infer_collation
 from ripieno._shared.run_logging.scope import mute_logging
+from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.data.batch_collation import CPU
 from ripieno.trainers.model_execution_options import RebatchOptions
 from ripieno.trainers.models.sharded_model_metadata import build_on_disk
@@ -66,7 +66,6 @@ def _choose_collation(context: Context, options: RebatchOptions, costs: Tensor |
     count = min(SAMPLED_BATCHES, count_blocks(context.samples(Split.TRAIN), options.batch_size))
     blocks = [context.block(0, number, options.batch_size, False) for number in range(count)]
     plain = [split_plainly(block, options.micro_batch_size, context.ranks) for block in blocks]
-    log = logging.getLogger("ripieno")
     try:
         if costs is None:
             raise _Obstacle("Task.sample_costs returns None")
@@ -76,9 +75,9 @@ def _choose_collation(context: Context, options: RebatchOptions, costs: Tensor |
         raise  # a fault of this machine must not change the batches
     except Exception as error:  # if the plain batches cause it too, the first step raises it
         why = error if isinstance(error, _Obstacle) else f"its check raised {type(error).__name__}: {error}"
-        log.warning("warning: train.rebatch keeps the plain batches, because %s.", why)
+        Warn.SLOWER.log("warning: train.rebatch keeps the plain batches, because %s.", why)
         return None
-    log.warning("train.rebatch forms micro-batches by length. %s", _describe_gain(cutter, plain))
+    Warn.SLOWER.log("train.rebatch forms micro-batches by length. %s", _describe_gain(cutter, plain))
     return cutter.collation
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import pickle
 import random
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
@@ -18,6 +17,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
 
 from ripieno._shared.run_logging.scope import mute_logging
+from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.data.batch_collation import move_batch
 from ripieno.trainers.errors import NotVectorizable
 from ripieno.trainers.rng_seeding import save_rngs
@@ -194,7 +194,7 @@ class SampleChunks:
             yield
         except Exception as error:  # another error's text may quote a sample
             why = error.problem if isinstance(error, NotVectorizable) else f"torch.vmap raised {type(error).__name__}"
-            logging.getLogger("ripieno").warning("note: DP-SGD takes a separate pass for each sample, because %s.", why)
+            Warn.SLOWER.log("note: DP-SGD takes a separate pass for each sample, because %s.", why)
             self._trials.has_failed = True
 
 

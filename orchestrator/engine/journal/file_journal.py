@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import structlog
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.journal.lock import JournalLock, Lease
 from ripieno.orchestrator.engine.journal.reader import (
     JournalReader,
@@ -262,7 +263,7 @@ def _recover_end(folder: Path, reader: JournalReader) -> tuple[int, int, TornTai
     elif torn:
         raise JournalDamaged(torn.file, torn.offset, "this journal file was truncated or damaged after it was written")
     if torn:
-        _log.warning("torn_tail_cut", file=torn.file, offset=torn.offset, lost_bytes=torn.lost_bytes)
+        Warn.RECOVERED.emit("torn_tail_cut", file=torn.file, offset=torn.offset, lost_bytes=torn.lost_bytes)
     return numbers[-1], _get_end_position(newest), torn
 
 
@@ -289,4 +290,4 @@ def _compress(folder: Path, newest: int) -> None:
                     write_durably(compressed, [gzip.compress(plain.read_bytes(), 1, mtime=0)])
                 plain.unlink()
             except OSError as error:  # the uncompressed segment remains usable
-                _log.warning("segment_not_compressed", file=str(plain), error=str(error))
+                Warn.SLOWER.emit("segment_not_compressed", file=str(plain), error=str(error))

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
-import structlog
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.engine_interfaces import Journal
 from ripieno.orchestrator.engine.core.messages import Json, Ref, RoundTrip
 from ripieno.orchestrator.engine.core.state_machine_state import ROUND_TRIPS
@@ -26,7 +26,6 @@ from ripieno.orchestrator.engine.storage.safe_file_writes import read_file, writ
 _FORMAT = 3
 _SNAPSHOT = re.compile(r"snapshot-(\d{9,})\.json")
 _FILES_KEPT = 3  # the newest may not be journaled yet, which leaves two that are
-_log = structlog.get_logger()
 
 State = TypeVar("State")
 
@@ -134,7 +133,7 @@ class Snapshots:
                 yield RestorePoint(since, record.batches, content["state"], record.code, *stored)
             else:
                 file = self._folder / record.file
-                _log.warning("snapshot_passed_over", file=str(file), reason=f"it has format {content['format']}")
+                Warn.RECOVERED.emit("snapshot_passed_over", file=str(file), reason=f"it has format {content['format']}")
         yield RUN_START
 
     def read(self, journal: Journal | JournalReader) -> Iterator[tuple[int, Snapshot, Any]]:
@@ -147,11 +146,13 @@ class Snapshots:
             try:
                 data = read_file(file)
             except OSError as error:
-                _log.warning("snapshot_passed_over", file=str(file), reason=f"it cannot be read: {error.strerror}")
+                Warn.RECOVERED.emit(
+                    "snapshot_passed_over", file=str(file), reason=f"it cannot be read: {error.strerror}"
+                )
                 continue
             found = recorded.get(sha256(data).hexdigest())
             if found is None:
-                _log.warning("snapshot_passed_over", file=str(file), reason="it fails its checksum")
+                Warn.RECOVERED.emit("snapshot_passed_over", file=str(file), reason="it fails its checksum")
                 continue
             yield *found, json.loads(data)
 

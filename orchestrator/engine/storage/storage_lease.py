@@ -18,8 +18,8 @@ from random import SystemRandom
 from threading import Event, Lock, Thread
 
 import msgspec
-import structlog
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.storage.file_store import Storage
 from ripieno.orchestrator.errors import RunHeldInStorage
 
@@ -31,7 +31,6 @@ TAKEOVER_S = 30.0
 ATTEMPTS = 10
 
 _CLAIM = re.compile(r"\d{9}-[0-9a-f]{16}")
-_log = structlog.get_logger()
 
 
 class Claim(msgspec.Struct, frozen=True):
@@ -99,7 +98,7 @@ class StorageLease:
         first = claim = self._read(name)
         until_s = time.monotonic() + TAKEOVER_S
         if not claim.released:
-            _log.warning("lease_awaited", run=self._run, pid=claim.pid, host=claim.host, wait_s=round(TAKEOVER_S))
+            Warn.WAITING.emit("lease_awaited", run=self._run, pid=claim.pid, host=claim.host, wait_s=round(TAKEOVER_S))
         while not claim.released and time.monotonic() < until_s:
             if claim != first:
                 raise RunHeldInStorage(self._run, claim.pid, claim.host)

@@ -7,8 +7,7 @@ from collections.abc import Iterable, Set
 from contextlib import suppress
 from threading import Lock
 
-import structlog
-
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.shared_memory import PAGE_BYTES, SharedFolder
 from ripieno.orchestrator.engine.core.messages import Ref
 
@@ -22,8 +21,6 @@ VALUES_PER_WORKER = 2
 
 KEPT_SHARE = 0.75
 """The part of the budget that stays in memory once it was exceeded."""
-
-_log = structlog.get_logger()
 
 
 def find_limit_bytes(workers: int | None, largest_bytes: int, most_bytes: int = MAX_BYTES) -> int:
@@ -89,7 +86,7 @@ class MemoryBudget:
                         self._folder.spill(ref)
                 except OSError as error:
                     if not self._has_failed:
-                        _log.warning("values_not_moved", error=str(error))
+                        Warn.SLOWER.emit("values_not_moved", error=str(error))
                     self._has_failed = True
                     return
                 self._has_failed = False

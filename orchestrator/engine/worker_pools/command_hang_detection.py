@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from math import inf
 
 import msgspec
-import structlog
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.stack_dumps import ProcessStack
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.engine.core.messages import LEASE, NO_TIMEOUT_S, Assignment, Counts, Event, Json, Result, Work
@@ -34,8 +34,6 @@ RECHECK_S = 10.0
 
 ANSWER_S = 15.0
 """Time after which the stacks are saved without those of a node that does not answer."""
-
-log = structlog.get_logger(__name__)
 
 
 @dataclass(slots=True)
@@ -159,12 +157,12 @@ class HangDetector:
         try:
             advice += f", and they are saved in {save_report(self._files, message, processes)}"
         except OSError as error:
-            log.warning("not_written", what="the command's stacks", error=str(error))
+            Warn.DELAYED.emit("not_written", what="the command's stacks", error=str(error))
         if probe.is_requested:
             self._remove_request()
         if is_hung:
             self._is_hung = True
-            log.warning("command_silent", message=message, so=advice)
+            Warn.WAITING.emit("command_silent", message=message, so=advice)
             self._alert(message)
         return message
 

@@ -8,12 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
-import structlog
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import EXPORT, Assignment, Cause, Failure, Ref, Result, Work
 from ripieno.orchestrator.errors import RipienoError
-
-log = structlog.get_logger(__name__)
 
 FOLDER = "folder"
 """The parameter of an export with the folder for its outputs. Its report then has their checksums and sizes."""
@@ -59,6 +57,6 @@ class ExportStorage:
                 self.offer(ref, *written[name])
         except OSError as error:  # the worker's host has another folder of that name
             reason, self.folder = f"workers upload their snapshot shards from now on, because {error}", ""
-            log.warning("storage_not_shared", worker=result.worker, reason=reason)
+            Warn.RECOVERED.emit("storage_not_shared", worker=result.worker, reason=reason)
             return result._replace(report=b"", failure=Failure(Cause.BAD_REPLY, reason))
         return result._replace(outputs=outputs, report=b"")

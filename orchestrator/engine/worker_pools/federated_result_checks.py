@@ -6,14 +6,11 @@ from collections.abc import Callable
 from math import isfinite
 from typing import TypeAlias
 
-import structlog
-
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
 from ripieno.orchestrator.engine.core.messages import Cause, Failure, Result, Work
 from ripieno.orchestrator.engine.worker_pools.pending_request_timeouts import OutstandingAssignments
-
-log = structlog.get_logger(__name__)
 
 Inspect: TypeAlias = Callable[[Work, Result], str]
 """A callable that validates a site's result and its values. It returns the problem, or ""."""
@@ -41,7 +38,7 @@ def check_site_result(
     problem = sanitize_text(inspect(work, result) or _check_metrics(result), MAX_REASON_CHARS)
     if not problem:
         return result._replace(computed_s=computed_s)
-    log.warning("answer_refused", worker=result.worker, work=work.id, reason=problem)
+    Warn.REFUSED.emit("answer_refused", worker=result.worker, work=work.id, reason=problem)
     values.remove(result.outputs.values())
     failure = Failure(Cause.BAD_REPLY, f"the result from {result.worker} was rejected: {problem}")
     return result._replace(outputs={}, metrics={}, computed_s=computed_s, failure=failure)

@@ -13,8 +13,7 @@ from math import inf
 from threading import Event, Thread
 from typing import NamedTuple
 
-import structlog
-
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.device_errors import classify_device_error
 from ripieno.cluster.gpu_probe import ProbeResult
 from ripieno.cluster.launchers import Launcher
@@ -38,8 +37,6 @@ PROBED_CAUSES = (Cause.USER_ERROR, Cause.DEVICE_ERROR, Cause.OUT_OF_MEMORY, Caus
 
 CAUGHT = Failure(Cause.USER_ERROR, "a client failed")
 """The failure that the metric CAUGHT_ERROR stands for."""
-
-_log = structlog.get_logger(__name__)
 
 
 class Released(NamedTuple):
@@ -118,7 +115,7 @@ class GpuProbing:
         is_ignored = channel is not None and channel.grant.ignores_probe
         result = self._launcher.probe(location.worker, location.share, memory_only=is_ignored)
         if result.check.problem:
-            _log.warning("probe_inconclusive", place=str(location), reason=result.check.problem)
+            Warn.RECOVERED.emit("probe_inconclusive", place=str(location), reason=result.check.problem)
         if self._gpus.borrows_gpus(location.worker):  # the script may fill them itself
             result = result._replace(occupied=())
         if finding := _interpret(result):

@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple, TypeAlias
 
 import structlog
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.launchers import Launcher, Member
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
 from ripieno.cluster.worker_connections import Peer
@@ -142,7 +143,7 @@ class GpuRetirement:
         location = self.locate(worker)
         self.record_finding(finding, "start", location)
         if not self._launcher.can_replace(worker):
-            log.warning("device_occupied", worker=worker, host=location.host, reason=finding.message)
+            Warn.SLOWER.emit("device_occupied", worker=worker, host=location.host, reason=finding.message)
             return False
         self.retire(location, finding.message)
         return True

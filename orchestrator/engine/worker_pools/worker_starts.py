@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-import structlog
-
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.launchers import Launcher
 from ripieno.cluster.launchers.node_grant import START, PendingStarts
 from ripieno.orchestrator.engine.worker_pools.gpu_retirement import Attempt, GpuRetirement
 
 MAX_NAMED = 3
-
-_log = structlog.get_logger(__name__)
 
 
 class WorkerStarts:
@@ -41,7 +38,7 @@ class WorkerStarts:
     def note_timeout(self, worker: str, node_ids: Iterable[str], waited_s: float) -> None:
         """Blame the nodes of a worker that the launcher moves because it has not started."""
         reason = self.describe_timeout([worker], waited_s)
-        _log.warning("workers_not_started", reason=reason)
+        Warn.WAITING.emit("workers_not_started", reason=reason)
         self._proven_nodes = set()
         self._gpus.attempts.extend([Attempt(START, START, node_id, "", reason) for node_id in node_ids])
 

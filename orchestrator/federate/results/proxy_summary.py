@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from statistics import fmean
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import Pairs
 
 KEPT = "fedlaw_kept"
@@ -73,7 +74,7 @@ def summarize_proxy_use(rounds: Sequence[Mapping[str, float]]) -> Pairs:
     if TRAINED_ROUNDS in counts:
         rows.append(("server trained", f"on the proxy set in {counts[TRAINED_ROUNDS]:,} of {len(rounds):,} rounds"))
     names = dict.fromkeys(name for metrics in rounds for name in metrics if is_proxy_problem(name))
-    return [*rows, *(("warning", text) for text in describe_proxy_problems(names))]
+    return [*rows, *(Warn.WEAKER.row(text) for text in describe_proxy_problems(names))]
 
 
 def _describe_learned_steps(rounds: Sequence[Mapping[str, float]]) -> str:

@@ -13,6 +13,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.storage.run_lookup import get_state_home
 from ripieno.orchestrator.federate.sites.privacy_budget import PrivacyBudget, PrivacyLimit
 from ripieno.orchestrator.federate.sites.site_config import SiteConfig
@@ -53,7 +54,7 @@ def open_records(site: SiteConfig, name: str, spec: Spec | None, notify: Callabl
     except CannotJoin as error:
         if site.state or spec:
             raise
-        notify(f"warning: {error}")
+        notify(Warn.DELAYED.line(str(error)))
         folder = Path(mkdtemp(prefix="ripieno-site-records-"))
     notify(f"keeping this site's records in {folder}")
     budget = PrivacyBudget(folder, limit)

@@ -12,6 +12,8 @@ from math import fsum
 
 from msgspec import Struct
 
+from ripieno._shared.warning_kinds import Warn
+
 MAX_STEP = 1.5
 """The longest step, in mean updates. A step of 2 would overshoot by as much as it gains."""
 
@@ -85,18 +87,12 @@ class ClientWeighting(Struct):
     def list_warnings(self) -> Iterator[tuple[str, str]]:
         """Yield rows for the run's summary."""
         if slow := self.list_underweighted():
-            yield (
-                "warning",
-                (
-                    f"the model underrepresents {len(slow):,} of the clients, such as {slow[0]}, as too slow. "
-                    "Raise federate.deadline_s, or set federate.wait_for_retries"
-                ),
+            yield Warn.WEAKER.row(
+                f"the model underrepresents {len(slow):,} of the clients, such as {slow[0]}, as too slow. "
+                "Raise federate.deadline_s, or set federate.wait_for_retries"
             )
         if self.steps < SLOW_STEP * self.rounds:
-            yield (
-                "warning",
-                (
-                    f"client sizes differ so much that unbiased rounds took {self.steps / self.rounds:.2g} of a full "
-                    "step on average. Set federate.draw.by: samples, or accept a bias with federate.weighting: cohort"
-                ),
+            yield Warn.WEAKER.row(
+                f"client sizes differ so much that unbiased rounds took {self.steps / self.rounds:.2g} of a full "
+                "step on average. Set federate.draw.by: samples, or accept a bias with federate.weighting: cohort"
             )

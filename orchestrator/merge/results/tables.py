@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
 from ripieno.orchestrator.engine.core.messages import GIVEN, Ref
 from ripieno.orchestrator.engine.spaces.trial_score import Mode, is_clearly_worse, to_score
@@ -162,7 +163,7 @@ def _summarize(
         *listed,
         *overflow,
         *ends,
-        *([("warning", f"equal weights are left out, because {failure}")] if failure else []),
+        *([Warn.RECOVERED.row(f"equal weights are left out, because {failure}")] if failure else []),
         *_describe_flips(flips),
         *_suggest_equal_weights(strategy, chosen),
         *_describe_cost(chosen),

@@ -11,8 +11,7 @@ from contextvars import ContextVar
 from threading import Event, Lock, Thread
 from typing import TypeVar
 
-import structlog
-
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.gpu_visibility import read_visible_gpus
 from ripieno.cluster.launchers.node_grant import GRANT_VARIABLE, decode_grant, get_grant_channel
 from ripieno.cluster.launchers.ray_reservations_and_actors import OWNER_VARIABLE
@@ -38,8 +37,6 @@ T = TypeVar("T")
 
 active_link: ContextVar[ControllerLink | None] = ContextVar("active_link", default=None)
 
-_log = structlog.get_logger()
-
 
 def call_patiently(call: Callable[[], T], patience_s: float) -> T:
     """Repeat a call while the controller is away. Raises ControllerUnreachable after `patience_s`."""
@@ -53,7 +50,7 @@ def call_patiently(call: Callable[[], T], patience_s: float) -> T:
                 raise
         if not has_warned:
             has_warned = True
-            _log.warning("controller_awaited", wait_s=round(patience_s))
+            Warn.WAITING.emit("controller_awaited", wait_s=round(patience_s))
         time.sleep(POLL_S)
 
 
@@ -126,7 +123,7 @@ class ControllerLink:
                     return
             if (why := problem or order.why) not in ("", logged):
                 logged = why
-                _log.warning("run_queued", run=self._entry.run, why=why)
+                Warn.WAITING.emit("run_queued", run=self._entry.run, why=why)
             time.sleep(POLL_S)
 
     def begin_session(self, spec: Spec) -> int:

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
-import structlog
 import torch
 from safetensors.torch import save_model
 
 from ripieno._shared.behaviors import BEHAVIOR
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import Ref
 from ripieno.orchestrator.engine.journal.snapshots import Snapshots
 from ripieno.orchestrator.engine.storage.file_store import Storage
@@ -34,8 +34,6 @@ if TYPE_CHECKING:
 
 WEIGHTS = "last-snapshot.safetensors"
 """The new run's `start`: the only file that is added to the old run's folder."""
-
-_log = structlog.get_logger()
 
 
 def name_successor(run: str) -> str:
@@ -86,10 +84,10 @@ def _plan_run(run: RecordedRun) -> Spec:
             _save_weights(run, _read_value(run, weights))
         except ValueMissing as missing:
             problem = str(missing)
-            _log.warning("snapshot_passed_over", run=run.files.run, reason=problem)
+            Warn.RECOVERED.emit("snapshot_passed_over", run=run.files.run, reason=problem)
             continue
         lost = "the optimizer state, learning rate schedules and weight averages start from scratch"
-        _log.warning("continued_as_new_run", run=run.files.run, start=str(file), **remaining, so=lost)
+        Warn.RECOVERED.emit("continued_as_new_run", run=run.files.run, start=str(file), **remaining, so=lost)
         return spec.model_copy(update={spec.verb: spec.section.model_copy(update={"start": str(file), **remaining})})
     if problem:
         raise UnsupportedRelease(
@@ -97,7 +95,7 @@ def _plan_run(run: RecordedRun) -> Spec:
             f"the weights cannot be read from any of the run's snapshots ({problem}). Start the run again from the "
             "spec.json in its folder",
         )
-    _log.warning(
+    Warn.RECOVERED.emit(
         "restarted_as_new_run",
         run=run.files.run,
         because="the run has no snapshot with model weights to continue from, so it starts from the beginning",

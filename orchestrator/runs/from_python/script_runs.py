@@ -9,8 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from threading import RLock
 
-import structlog
-
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.launchers import ClusterError, read_cluster
 from ripieno.cluster.runtime_environment import PRIVATE_RAY_ENV, set_variables
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
@@ -40,7 +39,6 @@ from ripieno.protos import controller_pb2 as pb
 ATTACH_PATIENCE_S = 600.0
 
 _one_at_a_time = RLock()  # an engine's settings are variables of its process
-_log = structlog.get_logger()
 
 
 def run_attached(
@@ -87,9 +85,9 @@ def _locate_run(spec: Spec, entry: pb.AttachResponse) -> RunFolder:
         activate_environment(spec, files.state)  # it may have the credentials
         restore_if_newer(spec.model_copy(update={"state": str(files.state)}), entry.run, Path.cwd())
     if has_started(files):
-        _log.warning("run_continued", run=entry.run, folder=entry.earlier_folder)
+        Warn.RECOVERED.emit("run_continued", run=entry.run, folder=entry.earlier_folder)
     else:
-        _log.warning("run_not_continued", run=entry.run, folder=entry.earlier_folder)
+        Warn.RECOVERED.emit("run_not_continued", run=entry.run, folder=entry.earlier_folder)
     return files
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from ray import tune
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.tune_records import TuneExperimentRecord, load_record, unpack_trial
 from ripieno.orchestrator.runs.lifecycle.advisor_attachment import read_given_bytes, restore_advisor
@@ -24,7 +25,7 @@ def read_analysis(folder: Path) -> TrialAnalysis:
     """Read the trials so far of the run in this folder. Warn if it has not finished."""
     stored = read_stored_trials(RunFolder(folder))
     if stored.is_partial:
-        warnings.warn(f"the search {folder.name} has not finished, so these are its trials so far", stacklevel=4)
+        Warn.DELAYED.issue(f"the search {folder.name} has not finished, so these are its trials so far", stacklevel=4)
     if not stored.log.experiment:
         return _replay_analysis(folder)
     get_objects = cache(lambda: _load_idle_advisor(folder).lifecycle.space.objects)

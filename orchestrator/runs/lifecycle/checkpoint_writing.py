@@ -10,9 +10,8 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import structlog
-
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.mmap_cache import drop_pages, iter_pieces
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
 from ripieno.orchestrator.engine.core.messages import (
@@ -43,8 +42,6 @@ if TYPE_CHECKING:
 
 FIRST_WORK_ID = 1 << 40  # larger than any strategy's work ids
 SUFFIX = ".safetensors"
-
-_log = structlog.get_logger(__name__)
 
 
 class ModelWriter:
@@ -152,7 +149,7 @@ class CheckpointFiles:
         try:
             return {name.removesuffix(SUFFIX) for name in self._storage.names()}
         except OSError as error:
-            _log.warning("checkpoints_not_listed", reason=str(error))
+            Warn.DELAYED.emit("checkpoints_not_listed", reason=str(error))
             return set()
 
     def _write(self, file: str, model: Model) -> None:
@@ -163,4 +160,4 @@ class CheckpointFiles:
         try:
             change(file, *extra)
         except (OSError, WorkFailed) as error:
-            _log.warning("checkpoint_not_written", file=file, reason=str(error))
+            Warn.DELAYED.emit("checkpoint_not_written", file=file, reason=str(error))

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import time
 
-import structlog
-
 from ripieno._shared.code_importer import CodeCopy, read_manifest
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import FIND_PORT, Actions, EventBatch
 from ripieno.orchestrator.engine.storage.code_copies import (
     CodeDamaged,
@@ -20,8 +19,6 @@ from ripieno.orchestrator.runtime.user_code.kept_code import report_changes, sto
 MAX_TIME_FRACTION = 0.02
 ALLOWANCE_S = 1.0
 """The comparisons take at most this time plus `MAX_TIME_FRACTION` of the run's, so very short trials share one."""
-
-_log = structlog.get_logger()
 
 
 class CommandCodeWatch:
@@ -41,7 +38,7 @@ class CommandCodeWatch:
         try:
             self._record_changes()
         except (OSError, CodeDamaged) as error:
-            _log.warning("code_not_recorded", error=str(error))
+            Warn.DELAYED.emit("code_not_recorded", error=str(error))
         self._spent_s += time.monotonic() - now_s
 
     def _record_changes(self) -> None:

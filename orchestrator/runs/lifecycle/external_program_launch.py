@@ -10,8 +10,8 @@ from pathlib import Path
 from shutil import rmtree
 
 import msgspec
-import structlog
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.gpu_visibility import NO_GPUS
 from ripieno.cluster.launchers import Member
 from ripieno.cluster.worker_connections import SessionCredentials
@@ -41,8 +41,6 @@ from ripieno.orchestrator.spec import Spec
 
 MLFLOW_WAIT_S = 45.0
 """Longest wait for the MLflow run, whose ID the command needs when it starts."""
-
-_log = structlog.get_logger(__name__)
 
 
 def describe_command_members(
@@ -126,7 +124,7 @@ def make_tracking_variables(spec: Spec, files: RunFolder, stopped: Callable[[], 
     uri = spec.tracking_uri(files.state)
     run_id = wait_for_run_id(files.path, uri, MLFLOW_WAIT_S, stopped)
     if not run_id and not stopped():
-        _log.warning("mlflow_run_missing", waited_s=MLFLOW_WAIT_S, so="the command starts without MLFLOW_RUN_ID")
+        Warn.DELAYED.emit("mlflow_run_missing", waited_s=MLFLOW_WAIT_S, so="the command starts without MLFLOW_RUN_ID")
     uri = make_absolute(uri)  # a node may work in a copy of the working directory
     variables = {"MLFLOW_TRACKING_URI": uri, "MLFLOW_EXPERIMENT_NAME": spec.tracking.experiment}
     variables[ENCLOSING_RUN_VARIABLE] = f"{run_id} {redact_credentials(uri)}"

@@ -12,6 +12,7 @@ from typing import Literal
 import structlog
 from msgspec import structs
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.runs.lifecycle.model_settings import add_settings
 from ripieno.orchestrator.runs.lifecycle.run_folder_creation import get_model_files
@@ -49,7 +50,7 @@ def report_outcome(
             final = add_settings(final, run.spec, run.files)
         recorded = tracker.finish(final if waiting is None else _add_waiting(final, waiting), TRACKER_TIMEOUT_S)
         if not recorded.complete:
-            _log.warning("tracking_incomplete", message=recorded.message)
+            Warn.DELAYED.emit("tracking_incomplete", message=recorded.message)
     outcome = _build_outcome(run, ending, summary, peak_memory_bytes, recorded)
     outcome = replace(outcome, total_memory_bytes=total_memory_bytes, waiting=waiting)
     if recorded is not None:
@@ -199,5 +200,5 @@ class RunEnd:
             yield
         except Exception as error:
             # `exc_info` would log locals, including passwords
-            _log.warning("not_written", what=artifact, exception=format_exc())
+            Warn.DELAYED.emit("not_written", what=artifact, exception=format_exc())
             self.missing.append(("not written", f"{artifact}: {type(error).__name__}: {error}"))

@@ -8,6 +8,7 @@ from threading import Event, Thread
 
 import structlog
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.messages import Actions, EventBatch, Order
 from ripieno.orchestrator.engine.storage.order_files import read_orders, write_answer
@@ -59,6 +60,6 @@ class OrderInbox:
             if answer.is_accepted:
                 _log.info("order_accepted", answer=answer.text)
             else:
-                _log.warning("order_refused", answer=answer.text)
+                Warn.REFUSED.emit("order_refused", answer=answer.text)
             with suppress(OSError):  # the sender then finds the answer in the journal
                 write_answer(self._run.files, order.id, answer)

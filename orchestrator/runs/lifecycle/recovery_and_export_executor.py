@@ -8,17 +8,14 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from functools import cached_property
 
-import structlog
-
 from ripieno._shared.pass_sizes import PASS_SIZES
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
 from ripieno.orchestrator.engine.core.messages import AGGREGATOR, CONTROL, RESIDENT, Cause, Failure, Place, Ref, Work
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.worker_pools.executor_interface import ONLY_OUTPUTS, Execute, WorkFailed
 from ripieno.orchestrator.engine.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.spec import Spec
-
-_log = structlog.get_logger()
 
 
 class DirectExecutor:
@@ -51,13 +48,15 @@ class DirectExecutor:
             results = self.pool.execute(remote, self.patience_s)
             on_gpus = self.spec.resources.per_worker.gpu and not self.spec.served
             if len(remote) < len(items) and on_gpus:
-                _log.warning("computing_in_engine", because="stored values are damaged", so="the CPU replaces a GPU")
+                Warn.RECOVERED.emit(
+                    "computing_in_engine", because="stored values are damaged", so="the CPU replaces a GPU"
+                )
             if len(results) < len(remote) and (on_gpus or self.pool.host):
                 raise WorkFailed(
                     Failure(Cause.LOST_WORKER, "no worker is connected. Resume the run when a worker can start")
                 )
             if len(results) < len(remote):
-                _log.warning("computing_in_engine", because="no worker is connected")
+                Warn.RECOVERED.emit("computing_in_engine", because="no worker is connected")
         outputs: list[Ref] = []
         for work in items:
             if (result := results.get(work.id)) is None:

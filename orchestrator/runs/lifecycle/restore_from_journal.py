@@ -7,6 +7,7 @@ from itertools import islice
 
 import structlog
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Observer, Pool
 from ripieno.orchestrator.engine.core.messages import DEVICE, WORKER, Ref, is_restored
@@ -67,7 +68,7 @@ def restore_core(run: OpenRun, tracker: Tracker | None) -> tuple[Core, Recomputa
         try:
             return _restore_from(run, points[number:], tracker)
         except ValueMissing as missing:
-            _log.warning("snapshot_passed_over", wakes=point.batches, reason=str(missing))
+            Warn.RECOVERED.emit("snapshot_passed_over", wakes=point.batches, reason=str(missing))
     return _restore_from(run, points[-1:], tracker)
 
 
@@ -162,7 +163,7 @@ def log_device_change(run: OpenRun, core: Core, device: str) -> None:
     before = {worker.labels.get(DEVICE, "cpu") for worker in workers} or {_get_first_device(run)}
     unnamed = GPU in {*before, device} and "cpu" not in {*before, device}
     if before != {device} and not unnamed:
-        _log.warning("other_device", before=", ".join(sorted(before)), now=device, so=DEVICE_CHANGED_NOTE)
+        Warn.ROUNDING.emit("other_device", before=", ".join(sorted(before)), now=device, so=DEVICE_CHANGED_NOTE)
 
 
 def _get_first_device(run: OpenRun) -> str:
@@ -175,11 +176,11 @@ def _log_changes(run: OpenRun, points: Sequence[RestorePoint]) -> None:
     original, current = run.started.code, get_code_version()
     before, now = run.started.fingerprint, describe_this_machine(_get_first_device(run), run.spec)
     if now != before and describe_this_machine(_get_first_device(run)) != before:  # earlier releases always asked torch
-        _log.warning("other_machine", before=before, now=now, so="results may differ by rounding")
+        Warn.ROUNDING.emit("other_machine", before=before, now=now, so="results may differ by rounding")
     if not {original.decides, (points[0].code or original).decides} <= {current.decides}:
         require_same_decisions(run.spec, run.journal, points, original)
     if original != current:
-        _log.warning("other_code", before=str(original), now=str(current), so=CODE_CHANGED_NOTE)
+        Warn.ROUNDING.emit("other_code", before=str(original), now=str(current), so=CODE_CHANGED_NOTE)
     if not run.spec.task:
         return
     run.local()  # imports the task from its original location

@@ -18,6 +18,7 @@ from threading import Condition, Thread
 import msgspec
 import structlog
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.journal.backup import BackupRecord, JournalBackup, read_backup_record
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.storage.checkpoint_folders import CheckpointFolders
@@ -203,7 +204,7 @@ class _Uploader(Backup):
             except OSError as error:
                 if not self._problem:
                     so = "the run keeps its files on this machine, and retries the upload"
-                    _log.warning("copy_failed", storage=redact_credentials(self._uri), error=str(error), so=so)
+                    Warn.DELAYED.emit("copy_failed", storage=redact_credentials(self._uri), error=str(error), so=so)
                 self._problem = str(error)
                 time.sleep(RETRY_S)
                 continue

@@ -5,11 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-import structlog
-
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import COMMAND, FIND_PORT, Actions, EventBatch
-
-_log = structlog.get_logger()
 
 
 class Stop(Protocol):
@@ -47,5 +44,5 @@ class StopBeforeRestart:
         kinds = {assignment.work.kind for assignment in actions.submit}
         if self._has_started and FIND_PORT in kinds and not self():
             self._is_restarting = True
-            _log.warning("command_not_restarted")
+            Warn.REFUSED.emit("command_not_restarted")
         self._has_started |= COMMAND in kinds

@@ -7,8 +7,7 @@ from contextlib import contextmanager
 from math import inf
 from typing import TYPE_CHECKING, cast
 
-import structlog
-
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
 from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
@@ -25,8 +24,6 @@ if TYPE_CHECKING:
     from ripieno.orchestrator.search.tune.tune_advisor import TuneAdvisor
 
 RETRY_S = 30.0
-
-_log = structlog.get_logger()
 
 
 class TrialPublisher:
@@ -67,7 +64,7 @@ class TrialPublisher:
             self._rewrite_s = inf
         except OSError as error:
             self._rewrite_s = self._now_s + RETRY_S
-            _log.warning("training_warning", message=f"the table of the trials so far is out of date: {error}")
+            Warn.DELAYED.emit("training_warning", message=f"the table of the trials so far is out of date: {error}")
 
 
 def publish_finished_trials(run: OpenRun, strategy: Strategy) -> None:

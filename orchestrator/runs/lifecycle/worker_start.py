@@ -6,16 +6,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NoReturn
 
-import structlog
-
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.messages import EventBatch
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.engine.worker_pools.remote_pool import TRANSIENT, RemotePool
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.runtime.workers.start_report import start_reporter
-
-_log = structlog.get_logger()
 
 
 class StartAbandoned(Exception):
@@ -63,7 +60,7 @@ def abandon_without_workers(stopped: Callable[[], bool]) -> Iterator[None]:
 
 def _give_up(pool: RemotePool, patience_s: float) -> NoReturn:
     reason = pool.starts.describe_timeout(pool.starts.list_unstarted(), patience_s)
-    _log.warning("workers_not_started", reason=reason)
+    Warn.WAITING.emit("workers_not_started", reason=reason)
     # A worker that was moved late in the wait says nothing about its new node.
     start_reporter.report_failure(reason, pool.starts.list_stalled_nodes(patience_s / 2))
     raise StartAbandoned

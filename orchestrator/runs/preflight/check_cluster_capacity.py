@@ -7,8 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-import structlog
-
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
 from ripieno.orchestrator.spec import Spec
@@ -16,8 +15,6 @@ from ripieno.orchestrator.spec.validation_errors import Violation
 
 if TYPE_CHECKING:
     from ripieno.cluster.launchers import CannotFit, ResourceRequest
-
-log = structlog.get_logger(__name__)
 
 
 def make_capacity_check(prestart: Prestart) -> Callable[[Spec], Iterator[Violation]]:
@@ -75,7 +72,7 @@ def _warn_of_unused_gpus(spec: Spec, prestart: Prestart, available: float) -> No
     if (used := count_used_gpus(spec)) < available:
         options = suggest_more_gpus(spec, _list_nodes(prestart))
         hint = {"so": f"to use more, pass {options}"} if options else {}
-        log.warning("gpus_unused", used=used, available=int(available), **hint)
+        Warn.SLOWER.emit("gpus_unused", used=used, available=int(available), **hint)
 
 
 def require_capacity(spec: Spec, prestart: Prestart) -> Mapping[str, float]:

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Iterator
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.merge.merge_input_validation import find_merge_inputs, get_common_arguments
 from ripieno.orchestrator.spec.gradient_exchange_selection import choose_exchange
 from ripieno.orchestrator.spec.top_level_schema import Spec, Stage
@@ -48,7 +49,7 @@ def _warn_of_stragglers(stage: Spec, method: str) -> None:
         return
     if train.quorum.results == train.max_results or (path := choose_exchange(stage).path) == "central":
         return
-    logging.getLogger("ripieno").warning(
+    Warn.SLOWER.log(
         "warning: %severy worker runs %s at each step, so even with train.quorum: %s, each step waits for slow "
         "workers to finish their current micro-batch. To avoid the wait, set train.exchange: central, which steps the "
         "optimizer in one process. To shorten the wait, set a small train.micro_batch_size.",

@@ -14,6 +14,7 @@ from pathlib import Path
 import structlog
 
 from ripieno._shared.code_importer import SourceFiles, get_active_copy, get_active_files
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.storage.code_copies import find_latest_version, read_copy
 from ripieno.orchestrator.engine.storage.run_lookup import find_run
 from ripieno.orchestrator.errors import RipienoError
@@ -54,7 +55,7 @@ def choose_code(spec: Spec) -> Iterator[Violation]:
     with _restore_import_path(), use_copy(present, _list_import_folders()):
         verdicts = [*map(_reproduces, sources)]
     if all(verdicts):
-        _log.warning("source_code_changed", files=files, runs=runs, so="the present code gives the same outputs")
+        Warn.UNUSED.emit("source_code_changed", files=files, runs=runs, so="the present code gives the same outputs")
         return
     for candidate in (run for run in sources if run.spec.task == spec.task):
         with _restore_import_path(), use_run_code(candidate.files, candidate.started):
@@ -62,7 +63,7 @@ def choose_code(spec: Spec) -> Iterator[Violation]:
         if fits:
             adopt_run_code(candidate.files, candidate.started)
             so = f"this run uses the code of {candidate.files.run}"
-            _log.warning("source_code_changed", files=files, runs=runs, so=so)
+            Warn.RECOVERED.emit("source_code_changed", files=files, runs=runs, so=so)
             return
     if any(verdict is False and run.spec.task == spec.task for run, verdict in zip(sources, verdicts, strict=True)):
         yield Violation(

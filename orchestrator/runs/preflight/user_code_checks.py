@@ -6,7 +6,6 @@ The engine never holds a model, and its host may have neither a GPU nor the memo
 from __future__ import annotations
 
 import json
-import logging
 import os
 import socket
 import sys
@@ -15,6 +14,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.device_errors import may_be_device_fault
 from ripieno.cluster.forkserver import Child, ChildEnded, ForkServer, ForkServerUnavailable
 from ripieno.cluster.shared_memory import SharedFolder
@@ -120,7 +120,7 @@ def check_on_worker(
     except NoPlace as error:
         if isinstance(error, WorkerTimeout) and start_reporter.can_requeue:
             return _give_up_start(str(error), error.node_ids)
-        logging.getLogger("ripieno").warning(
+        Warn.RECOVERED.log(
             "warning: the dry run (a short test before training) uses this machine's CPU, because no worker could be "
             "started for it: %s",
             "none of the present nodes can hold one" if isinstance(error.__cause__, CannotFit) else error,
@@ -168,7 +168,7 @@ def _suspect_gpu(worker: SingleWorker, errors: Sequence[str]) -> bool:
     suspicious = (f"{error.rstrip('.')} (on {worker.location})" for error in errors if may_be_device_fault(error))
     fault = next(suspicious, "") or worker.find_gpu_fault()
     if fault:
-        logging.getLogger("ripieno").warning(
+        Warn.RECOVERED.log(
             "warning: the dry run (a short test before training) is repeated on this machine's CPU, because its GPU "
             "may be faulty: %s",
             fault,

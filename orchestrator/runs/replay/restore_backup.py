@@ -12,6 +12,7 @@ from tempfile import TemporaryDirectory, mkdtemp
 import msgspec
 import structlog
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.journal.backup import JournalBackup, read_backup_record
 from ripieno.orchestrator.engine.journal.lock import JournalLock
 from ripieno.orchestrator.engine.storage.code_copies import CodeDamaged, find_latest_version, read_copy
@@ -87,7 +88,7 @@ def fetch_run(storage: str, run: str, state: Path, *, whole: bool = True) -> tup
         if version := find_latest_version(files.code):
             with suppress(CodeDamaged):  # reported where the code is needed
                 if withheld := describe_withheld_files(read_copy(version), restored.started):
-                    _log.warning("code_withheld", run=run, reason=withheld)
+                    Warn.REFUSED.emit("code_withheld", run=run, reason=withheld)
         write_durably(files.spec, [spec.model_dump_json(indent=2).encode(), b"\n"])
         write_durably(files.backup, [b"{}"])
         for stage in _list_stages(spec, run) if whole else ():
@@ -144,9 +145,9 @@ def _restore_folder(storage: str, files: RunFolder) -> None:
         if files.path.exists():
             held.callback(JournalLock(files.journal).release)
             moved = files.path.rename(Path(mkdtemp(prefix=".superseded-", dir=files.state), files.run))
-            _log.warning("run_superseded", run=files.run, folder=str(moved))
+            Warn.RECOVERED.emit("run_superseded", run=files.run, folder=str(moved))
         for sentence in fetch_run(storage, files.run, files.state, whole=False):
-            _log.warning("backup_damaged", run=files.run, reason=sentence)
+            Warn.RECOVERED.emit("backup_damaged", run=files.run, reason=sentence)
     _log.info("run_restored", run=files.run, storage=redact_credentials(storage))
 
 

@@ -10,8 +10,7 @@ from time import monotonic
 from types import TracebackType
 from typing import Self, TypeAlias
 
-import structlog
-
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import Actions, DecisionRecord, EventBatch, Row
 from ripieno.orchestrator.runs.terminal.progress_statistics import Frame, ProgressTracker
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
@@ -101,4 +100,4 @@ class View:
 
     def _disable_after_error(self, error: Exception) -> None:
         self._broken = True
-        structlog.get_logger().warning("live_view_stopped", error=repr(error))
+        Warn.DELAYED.emit("live_view_stopped", error=repr(error))

@@ -21,6 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.subprocess_reaper import become_subreaper, kill_descendants
 
 THREADS_S, CLEANUP_S = 30, 3
@@ -158,7 +159,7 @@ def _join_threads() -> None:
             signal.alarm(0)
         except KeyboardInterrupt:
             print(
-                f"warning: a thread was ended {THREADS_S} s after its trial. Join it, or make it a daemon",
+                Warn.RECOVERED.line(f"a thread was ended {THREADS_S} s after its trial. Join it, or make it a daemon"),
                 file=sys.stderr,
             )
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Sequence, Sized
 from dataclasses import dataclass, replace
 from math import inf
@@ -11,6 +10,7 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.errors import LoopError
 
 MOVING_DEFAULTS: dict[str, Any] = {
@@ -167,7 +167,7 @@ class Options:
 def warn_without_accumulation(name: str, accumulate: int, world_size: int) -> None:
     """Say that a library's setting of this name leaves nothing to move."""
     if accumulate == 1 and world_size > 1:
-        warnings.warn(
+        Warn.SLOWER.issue(
             f"with {name}=1, every rank runs one batch per step, so balancing gains nothing. Pass rebatch=True, or "
             "raise it.",
             stacklevel=3,

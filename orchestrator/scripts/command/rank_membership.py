@@ -13,6 +13,7 @@ from msgspec import Struct, field
 from msgspec.structs import asdict
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import (
     JOIN,
     LEASE,
@@ -128,7 +129,9 @@ class RankMembership:
     def give_up(self, name: str) -> None:
         """Note that a rank's replacement has failed, so its end was neither early nor one that saved the model."""
         ranks = self._ranks
-        ranks.exchange.warn(f"the replacement of {name} failed, so training went on without that rank")
+        ranks.exchange.warn(
+            Warn.RECOVERED.text(f"the replacement of {name} failed, so training went on without that rank")
+        )
         if name in ranks.labels:
             ranks.stopped.append(ranks.labels[name]["process"])
         if name == ranks.saver:
@@ -289,7 +292,9 @@ class RankMembership:
             if name == FIRST or behaviors.restarts_after_any_lost_rank(self._behavior):
                 ranks.changed_step = ranks.step
             ranks.exchange.warn(
-                f"{name} was lost {ranks.exchange.now_s:.0f} s into the run; the others keep their state"
+                Warn.RECOVERED.text(
+                    f"{name} was lost {ranks.exchange.now_s:.0f} s into the run; the others keep their state"
+                )
             )
 
     def _admit(self) -> None:

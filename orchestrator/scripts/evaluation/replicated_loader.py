@@ -12,6 +12,7 @@ from accelerate.data_loader import BatchSamplerShard, DataLoaderShard
 from accelerate.utils import honor_type, send_to_device, synchronize_rng_states
 from torch import Tensor
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.scripts.evaluation.batch_coverage import REPLICATED, read_batches
 from ripieno.orchestrator.scripts.ranks.rank_connections import Rank
 
@@ -35,7 +36,7 @@ class ReplicatedLoader:
     def __init__(
         self, loader: Any, rank: Rank, *, first: int = 0, is_extra: bool = False, keeps_padding: bool = False
     ) -> None:
-        rank.state.warn(REPLICATED)
+        rank.state.warn(Warn.SLOWER.text(REPLICATED))
         self.simultaneous: list[Any] = []
         self._loader = loader
         self._is_extra = is_extra

@@ -15,6 +15,7 @@ from torchmetrics import Metric
 from torchmetrics.utilities.distributed import gather_all_tensors
 
 from ripieno._shared.private_names import get_private
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.scripts.evaluation.batch_coverage import (
     REPLICATED,
     allow_copies,
@@ -139,7 +140,7 @@ class _Steps:
             self._run_others(self._rank.state.world_size - 1, index, 0)
 
     def _replicate(self) -> None:
-        self._rank.state.warn(REPLICATED)
+        self._rank.state.warn(Warn.SLOWER.text(REPLICATED))
         self._evaluation.is_replicated = True
         for metric in self._loop.trainer.lightning_module.modules():
             if isinstance(metric, Metric):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from array import array
 from collections.abc import Callable, Mapping, Sequence, Sized
 from functools import partial
@@ -13,6 +12,7 @@ from typing import Any, NamedTuple
 from accelerate.utils import gather_object
 from torch.utils.data import BatchSampler, DataLoader
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.scripts.loading.data_comparison import count_samples
 from ripieno.orchestrator.scripts.loading.seeded_reading import borrow_generators, create_seeded_loader
 
@@ -103,10 +103,9 @@ def _measure_share(trainer: Any, loader: DataLoader[Any], indices: range) -> arr
             start_s = start_s or monotonic()  # after the workers have started
             elapsed_s = monotonic() - start_s
             if elapsed_s >= TRIAL_S and elapsed_s * len(indices) / len(lengths) >= MAX_MEASURING_S:
-                warnings.warn(
+                Warn.SLOWER.issue(
                     f"reading the samples for their lengths would take more than {MAX_MEASURING_S:.0f} s. Pass the "
-                    "lengths as `cost`.",
-                    stacklevel=1,
+                    "lengths as `cost`."
                 )
                 return None
     return lengths

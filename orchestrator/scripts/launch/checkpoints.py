@@ -15,6 +15,7 @@ from posixpath import dirname, normpath
 from shutil import rmtree
 from threading import Event, Thread
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.storage.file_store import OUTAGE_S, Storage, retry_storage
 from ripieno.orchestrator.engine.storage.folder_mirror import FolderMirror, list_files
 from ripieno.orchestrator.engine.storage.run_folder import AUTOSAVE_PART, LEASES
@@ -122,7 +123,9 @@ def mirror_checkpoints(
                 is_failing = False
             except OSError as error:
                 if not is_failing:
-                    print(f"warning: could not upload the checkpoints, and will retry: {error}", file=sys.stderr)
+                    print(
+                        Warn.DELAYED.line(f"could not upload the checkpoints, and will retry: {error}"), file=sys.stderr
+                    )
                 is_failing = True
                 ended.wait(QUIET_S)
 

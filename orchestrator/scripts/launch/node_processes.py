@@ -22,6 +22,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.device_errors import classify_device_error
 from ripieno.cluster.log_streaming import OUTPUT_ENV
 from ripieno.cluster.scratch_folders import make_scratch_folder
@@ -168,7 +169,7 @@ class NodeProcesses:
                 if found.killed and end is not None:
                     key = "search.grace_s" if self.settings.parameters else "command.grace_s"
                     message = f"rank {rank} was killed {self.start[GRACE]:g} s after SIGTERM; raise {key}"
-                    self.on_line(rank, "stderr", f"warning: {message} to give it more time to exit")
+                    self.on_line(rank, "stderr", Warn.RECOVERED.line(f"{message} to give it more time to exit"))
                     end = {**end[0], KILLED: 1}, end[1]
             exited = [token for rank, token in starts.tokens.items() if rank not in running]
             if end is None and (end := self._find_end(exits, exited, bool(running))) is not None:
@@ -201,7 +202,7 @@ class NodeProcesses:
         if monotonic() < until_s:
             return True
         message = f"the script did not reach its next step and save within {self.start[GRACE]:g} s"
-        self.on_line(min(self.running, default=0), "stderr", f"warning: {message}; raise command.grace_s")
+        self.on_line(min(self.running, default=0), "stderr", Warn.SLOWER.line(f"{message}; raise command.grace_s"))
         return False
 
     def _find_end(self, exits: Mapping[int, CommandExit], exited: Sequence[str], is_running: bool) -> End | None:
@@ -283,18 +284,20 @@ class _RankStarts:
         warn = partial(self._node.on_line, rank, "stderr")
         is_killed = found.code < 0 or found.code == SIGNALED + signal.SIGKILL
         if is_killed and sum(monotonic() - time_s < HEALTHY_S for time_s in self._starts_s[rank]) <= MAX_REPLACEMENTS:
-            warn(f"warning: rank {rank} {found.describe()}, and starts again")
+            warn(Warn.RECOVERED.line(f"rank {rank} {found.describe()}, and starts again"))
             self._start(rank)
         elif not self._is_dispensable(rank):
             return False
         elif self._retries[rank] < self._settings.retries:
-            warn(f"warning: the replacement of rank {rank} {found.describe()}, and starts again")
+            warn(Warn.RECOVERED.line(f"the replacement of rank {rank} {found.describe()}, and starts again"))
             self._retries[rank] += 1
             self._start(rank)
         else:
             warn(
-                f"warning: the replacement of rank {rank} {found.describe()}, so the others go on without that rank. "
-                "Guard code that only a first start may run by `ripieno.distributed.is_replacement()`"
+                Warn.RECOVERED.line(
+                    f"the replacement of rank {rank} {found.describe()}, so the others go on without that rank. "
+                    "Guard code that only a first start may run by `ripieno.distributed.is_replacement()`"
+                )
             )
             self.given_up.append(rank)
             del self._node.running[rank]

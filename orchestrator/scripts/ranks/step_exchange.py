@@ -17,6 +17,7 @@ from typing import Any
 import torch
 
 from ripieno._shared.ballots import Checksum, Counted, Part, Position, Rule
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.ranks.missed_gradients import choose_lag
@@ -355,8 +356,11 @@ class StepExchange:
                 waited_for = lagging
                 if state.rank in lagging and state.position.max_lag < self.model.max_lag:
                     state.warn(
-                        f"steps wait for rank {state.rank} once it is {state.position.max_lag} steps behind, although "
-                        f"max_lag is {self.model.max_lag}, because more gradients would take too much host memory"
+                        Warn.WAITING.text(
+                            f"steps wait for rank {state.rank} once it is {state.position.max_lag} steps behind, "
+                            f"although max_lag is {self.model.max_lag}, because more gradients would take too much "
+                            "host memory"
+                        )
                     )
 
     def _has_news(self, step: int) -> bool:
@@ -371,7 +375,7 @@ class StepExchange:
     ) -> Rule:
         if reason is not None and votes.size > 1 and not isinstance(driver.quorum, Full):
             if reason.warning:
-                self._state.warn(reason.warning)
+                self._state.warn(Warn.WAITING.text(reason.warning))
             return driver.wait_for_all(step, active, reason.why)
         if (rule := driver.recall(step, active, votes.ballots)) is not None:
             return rule

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.launchers import ClusterError
 from ripieno.cluster.launchers.cluster_load import ClusterLoad
 from ripieno.cluster.launchers.ray_queries import read_load
@@ -94,7 +95,11 @@ class _DemandWatch:
         """Raises ClusterError."""
         load = read_load(self._address)
         for name in sorted(list_foreign_names(load) - self._named):
-            print(f"warning: the job waits for the custom resource or label {name!r}, which its nodes never have")
+            print(
+                Warn.WAITING.line(
+                    f"the job waits for the custom resource or label {name!r}, which its nodes never have"
+                )
+            )
             self._named.add(name)
         demand = find_demand(load)
         is_stalled = self._stalls.update(load, demand, printed_s, time.monotonic())

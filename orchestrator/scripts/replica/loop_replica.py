@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from ripieno._shared.ballots import OVERLAP_BYTES, Part, Wish
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.introspection.epoch_position import EpochPosition
@@ -512,4 +513,4 @@ class LoopReplica(BackwardHooks):
                 "`model.share(loader)`"
             )
         for risk in risks:
-            self.state.warn(f"a lost rank could not be replaced without a restart, because {risk}")
+            self.state.warn(Warn.SLOWER.text(f"a lost rank could not be replaced without a restart, because {risk}"))

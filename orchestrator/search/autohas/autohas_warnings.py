@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.spaces.architecture_parameters import MODEL
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Space
 from ripieno.orchestrator.engine.spaces.space_discretization import discretize
@@ -30,7 +30,7 @@ def warn_of_short_trainings(search: Search, space: Space, context: Context) -> N
     batch_size = min((size for size in sizes if isinstance(size, int) and size > 0), default=search.batch_size)
     per_epoch = count_blocks_per_epoch(context.samples(Split.TRAIN), batch_size, search.drop_last)
     if (steps := Blocks(per_epoch).count_in_epochs(search.epochs)) < SHORT_TRAINING_STEPS:
-        logging.getLogger("ripieno").warning(
+        Warn.WEAKER.log(
             "warning: one training has only %d steps, so autohas may find a worse model than asha. In benchmarks with "
             "300 steps, it was about 3 points of accuracy behind a tuned asha. Set search.method to asha, or raise "
             "search.epochs.",
@@ -70,4 +70,4 @@ def _list_unused_options(search: Search, options: AutohasOptions, space: Space) 
 
 def _warn_if_changed(path: str, section: Section, name: str, reason: str) -> None:
     if getattr(section, name) != type(section).model_fields[name].default:
-        logging.getLogger("ripieno").warning("warning: %s has no effect, because %s.", f"{path}.{name}", reason)
+        Warn.UNUSED.log("warning: %s has no effect, because %s.", f"{path}.{name}", reason)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
 from msgspec import UNSET
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.federate.results.proxy_summary import KEPT_ROUNDS, TRAINED_ROUNDS
@@ -122,7 +122,7 @@ def _report_rounds(simulation: Simulation) -> dict[str, float]:
     lost = "failed_updates" if own_training else "diverged_updates"
     report[lost] = sum(excluded.times.values()) + excluded.others - report["unusable_clients"]
     for label, reason in excluded.rows()[:1] if own_training else ():
-        logging.getLogger("ripieno").warning("warning: %s: %s", label, reason)
+        Warn.RECOVERED.log("warning: %s: %s", label, reason)
     report |= simulation.progress.proxy_problems
     if simulation.progress.kept_rounds is not UNSET:
         report[KEPT_ROUNDS] = simulation.progress.kept_rounds

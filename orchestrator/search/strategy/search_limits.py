@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import inf, sqrt
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.search.methods.searcher_interface import Scope
 from ripieno.orchestrator.search.strategy.trial_records import Status, Trial, count_causes
@@ -93,5 +94,7 @@ def warn_of_failed_majority(statuses: Sequence[str]) -> list[tuple[str, str]]:
         return []
     advice = "To end such a search as a failure, set search.fail_early"
     return [
-        ("warning", f"{failed:,} of {len(statuses):,} trials failed, so the result is the best of the rest. {advice}")
+        Warn.RECOVERED.row(
+            f"{failed:,} of {len(statuses):,} trials failed, so the result is the best of the rest. {advice}"
+        )
     ]

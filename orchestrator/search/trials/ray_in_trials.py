@@ -9,11 +9,12 @@ import json
 import os
 import pickle
 import sys
-import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import wraps
 from typing import Any
+
+from ripieno._shared.warning_kinds import Warn
 
 JOB_VARIABLE = "RIPIENO_SEARCH_JOB"
 """The cluster and the Ray job of the search's engine."""
@@ -81,7 +82,9 @@ def redirect_ray_init() -> None:
         if address not in (None, "auto", "local"):
             return init(address, **options)
         if unused := sorted(options.keys() - {*DRIVER_OPTIONS, "ignore_reinit_error"}):
-            warnings.warn(f"a trial uses the search's cluster, so ray.init ignores {', '.join(unused)}", stacklevel=2)
+            Warn.UNUSED.issue(
+                f"a trial uses the search's cluster, so ray.init ignores {', '.join(unused)}", stacklevel=2
+            )
         kept = {name: value for name, value in options.items() if name in DRIVER_OPTIONS}
         return init(os.environ["RAY_ADDRESS"], ignore_reinit_error=True, **kept)
 

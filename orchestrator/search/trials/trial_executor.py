@@ -20,6 +20,7 @@ from zipfile import ZIP_STORED
 import msgspec
 
 from ripieno._shared.run_logging.scope import Destination
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.device_errors import classify_device_error
 from ripieno.cluster.gpu_visibility import make_gpu_variables, read_visible_gpus
 from ripieno.cluster.scratch_folders import make_scratch_folder
@@ -294,7 +295,10 @@ class ObjectiveExecutor:
             if not isinstance(error, FileNotFoundError):
                 failed = Failed(f"the checkpoint cannot be loaded: {error}")
                 raise WorkFailed(_to_failure(Cause.BAD_REPLY, failed)) from None
-            print(f"warning: trial {work.params['trial']} starts without its checkpoint: {error}", file=sys.stderr)
+            print(
+                Warn.RECOVERED.line(f"trial {work.params['trial']} starts without its checkpoint: {error}"),
+                file=sys.stderr,
+            )
             return ""
         return copy
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections import deque
 from collections.abc import Callable, Mapping
 from copy import copy, deepcopy
@@ -15,6 +14,7 @@ from ray.tune.search.sample import Categorical, Domain, Function
 from ray.tune.search.variant_generator import assign_value, generate_variants, parse_spec_vars
 
 from ripieno._shared.private_names import get_private
+from ripieno._shared.warning_kinds import Warn
 
 LONGEST_LIST = 1000  # a longer constant is data, which is not copied for each trial
 
@@ -37,7 +37,9 @@ class ParamSpace:
     def replace_objects(self, given: ParamSpace) -> None:
         """Take the objects of an otherwise equal space."""
         if given.objects.keys() != self.objects.keys() or _describe(given.encoded) != _describe(self.encoded):
-            warnings.warn("param_space differs from the original one, with which the search continues", stacklevel=5)
+            Warn.AS_WRITTEN.issue(
+                "param_space differs from the original one, with which the search continues", stacklevel=5
+            )
         if given.objects.keys() == self.objects.keys():
             self.objects = given.objects
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -16,6 +15,7 @@ from ray.tune.search import Searcher
 from ray.tune.search.variant_generator import format_vars
 from ray.tune.utils import flatten_dict, merge_dicts
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.storage.tune_records import format_trial_id
 from ripieno.orchestrator.search.trials.python_values import to_json_value
 from ripieno.orchestrator.search.tune.added_trials import complete_config
@@ -323,7 +323,7 @@ class TrialLifecycle:
         try:
             searcher.add_evaluated_point(trial.evaluated_params, result[searcher.metric])
         except Exception:  # the method is optional
-            warnings.warn(
+            Warn.WEAKER.issue(
                 f"{type(searcher).__name__} lacks the results of added trials and of those before a crash", stacklevel=2
             )
 

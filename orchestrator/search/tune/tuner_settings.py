@@ -6,7 +6,6 @@ import inspect
 import os
 import random
 import sys
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, fields
@@ -24,6 +23,7 @@ from ray.tune.search import BasicVariantGenerator, ConcurrencyLimiter, Searcher
 from ray.tune.search.variant_generator import generate_variants, parse_spec_vars
 
 from ripieno._shared.private_names import get_private
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.storage.uris import is_object_store, join_uri
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.search.tune.param_space import ParamSpace, VariantSearcher
@@ -149,7 +149,7 @@ def _check_settings(param_space: Any, settings: Any, run: Any) -> None:
         if not isinstance(callback, tune.Callback):
             raise BadInput(f"callbacks has {callback!r:.80}, but each must be an instance of tune.Callback.")
     if run.progress_reporter:
-        warnings.warn("progress_reporter has no effect. Follow the search with `ripieno ui`", stacklevel=5)
+        Warn.UNUSED.issue("progress_reporter has no effect. Follow the search with `ripieno ui`", stacklevel=5)
 
 
 def _choose_scheduler(given: Any) -> Any:

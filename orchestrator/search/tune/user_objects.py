@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import pickle
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from importlib.util import find_spec
 from typing import Any
 
 from ray.tune import logger
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.search.trials.objective_pickling import dump_bytes, load_bytes
 from ripieno.orchestrator.search.tune.searcher_queue import SearcherQueue
 
@@ -96,7 +96,7 @@ class UserObjects:
         except Exception as error:  # the user's objects may raise anything
             if not self.unsaved:
                 self.unsaved = f"{type(getattr(owner, 'searcher', owner)).__name__} cannot be pickled ({error})"
-                warnings.warn(f"{self.unsaved}, so this search cannot continue after an interruption", stacklevel=2)
+                Warn.SLOWER.issue(f"{self.unsaved}, so this search cannot continue after an interruption", stacklevel=2)
             return b""
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import (
     RESIDENT,
     Cause,
@@ -147,8 +148,10 @@ class ControlBatches:
         if self.collective.required:
             raise RunFailed(f"train.exchange is collective, but {problem}. {fix}, or use train.exchange: central.")
         exchange.warn(
-            "gradients are averaged in one central process, which is slower between hosts than an all-reduce, "
-            f"because {problem}. {fix}."
+            Warn.SLOWER.text(
+                "gradients are averaged in one central process, which is slower between hosts than an all-reduce, "
+                f"because {problem}. {fix}."
+            )
         )
         state.exchange = Exchange(path="central", warnings=exchange.warnings)
         self._progress.publish()

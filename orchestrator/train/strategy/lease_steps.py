@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from ripieno._shared import behaviors
 from ripieno._shared.ballots import Ballot, Counted, Rule, Votes
 from ripieno._shared.pass_sizes import read_pass_sizes
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core.messages import (
     FASTEST,
@@ -279,7 +280,9 @@ class LeaseSteps:
             self._note_stall(members[rank])
 
     def _note_stall(self, worker: str) -> None:
-        self.state.exchange.warn(f"{worker} is skipped in step {self.state.step + 1}: its backward pass has stalled")
+        self.state.exchange.warn(
+            Warn.RECOVERED.text(f"{worker} is skipped in step {self.state.step + 1}: its backward pass has stalled")
+        )
         if not self.terms.settings.waits_for_retries:  # in case the batch is the cause, count only whole passes once
             self.state.suspects |= dict.fromkeys(self.terms.members)
 

@@ -12,6 +12,7 @@ from statistics import median_low
 from msgspec.structs import replace
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import (
     AUDIT,
     FAILED_BLOCK,
@@ -217,7 +218,7 @@ class Leases:
         if CONNECTED not in result.metrics:
             self._control.take_failure(batch, result.worker, failure)
         if failure.cause is Cause.UNFIT:
-            exchange.warn(f"{result.worker}: {failure.message}")
+            exchange.warn(Warn.RECOVERED.text(f"{result.worker}: {failure.message}"))
 
     def _find_furthest(self) -> str:
         """Return the member with the most steps that are not accounted for yet, or ""."""

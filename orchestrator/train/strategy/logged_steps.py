@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from ripieno._shared import behaviors
 from ripieno._shared.pass_sizes import PASS_SIZES
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import (
     Cause,
     Counts,
@@ -142,13 +143,13 @@ class LoggedSteps:
         step.contributions.remove(last)
         self._progress.dealer.blame(state.blocks.release(last.id), completed.result)
         if failure.cause is Cause.UNFIT:
-            state.exchange.warn(f"{worker}: {failure.message}")
+            state.exchange.warn(Warn.RECOVERED.text(f"{worker}: {failure.message}"))
         return True
 
     def _skip_stalled(self, stalled: Contribution, failure: Failure) -> None:
         state = self._progress.state
         exchange = state.exchange
-        exchange.warn(f"{stalled.worker} is skipped in step {state.step + 1}: {failure.message}")
+        exchange.warn(Warn.RECOVERED.text(f"{stalled.worker} is skipped in step {state.step + 1}: {failure.message}"))
         exchange.failures = 0  # the other members' errors only follow from this one
         if self._control.collective.replaces_stalled:
             exchange.stalled.append(stalled.worker)
@@ -214,8 +215,10 @@ class LoggedSteps:
             return row
         if earlier not in (step.checksum, UNKNOWN_CHECKSUM) and self._control.collective.exact:
             exchange.warn(
-                "repeating earlier training steps gave different weights than the first time, so training is not "
-                "deterministic. The run continues with the new weights"
+                Warn.ROUNDING.text(
+                    "repeating earlier training steps gave different weights than the first time, so training is not "
+                    "deterministic. The run continues with the new weights"
+                )
             )
         state.weights_changed = True
         return None

@@ -8,6 +8,7 @@ from math import inf
 from statistics import median
 from typing import TypeAlias
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import HOST, Cause, Failure, Json, WorkerAvailability, WorkResult
 from ripieno.orchestrator.train.strategy.all_reduce_state import Answer, Exchange
 
@@ -73,7 +74,10 @@ class Membership:
         silent = failure.cause is Cause.SILENT
         if silent and worker in self._members.hosts:
             self._exchange.warn(
-                f"{worker} missed heartbeats {self._exchange.now_s:.0f} s into the run; training continues without it"
+                Warn.RECOVERED.text(
+                    f"{worker} missed heartbeats {self._exchange.now_s:.0f} s into the run; training continues without "
+                    "it"
+                )
             )
         self.drop(worker, keeps_replica=silent and not stepping)
 
@@ -97,7 +101,7 @@ class Membership:
     def exclude(self, worker: str, why: str) -> None:
         self.drop(worker)
         self._members.excluded[worker] = self._exchange.now_s + EXCLUDED_S
-        self._exchange.warn(f"{worker} is excluded from training for {EXCLUDED_S:g} s: {why}")
+        self._exchange.warn(Warn.RECOVERED.text(f"{worker} is excluded from training for {EXCLUDED_S:g} s: {why}"))
 
     # -- joining ----------------------------------------------------------------------------------------------------
 
@@ -215,8 +219,10 @@ class Membership:
         if checksum is None:
             members.tied = [answer.metrics["checksum"] for answer in answers]
             self._exchange.warn(
-                f"the weights of {', '.join(answer.worker for answer in answers)} differ, and there is no majority; "
-                "recomputing the weights from the last snapshot"
+                Warn.RECOVERED.text(
+                    f"the weights of {', '.join(answer.worker for answer in answers)} differ, and there is no "
+                    "majority; recomputing the weights from the last snapshot"
+                )
             )
             for answer in answers:
                 self.drop(answer.worker)
@@ -236,8 +242,10 @@ class Membership:
             else:
                 members.mismatches[worker] = count
                 self._exchange.warn(
-                    f"the weights of {worker} differ from those of {agreeing[0].worker}; replacing the weights of "
-                    f"{worker} with a new copy"
+                    Warn.RECOVERED.text(
+                        f"the weights of {worker} differ from those of {agreeing[0].worker}; replacing the weights of "
+                        f"{worker} with a new copy"
+                    )
                 )
         return agreeing[0]
 

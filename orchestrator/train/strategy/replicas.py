@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import (
     EXPORT,
     JOIN,
@@ -293,7 +294,11 @@ class Replicas:
         if not step:
             return
         if result.failure is not None:
-            state.exchange.warn(f"the checkpoint of step {step} is replaced by a later one: {result.failure.message}")
+            state.exchange.warn(
+                Warn.RECOVERED.text(
+                    f"the checkpoint of step {step} is replaced by a later one: {result.failure.message}"
+                )
+            )
             state.checkpointed -= 1
             lease.lost_checkpoint = True
         for weights in result.outputs.values():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from importlib import import_module
 from typing import IO, Any, TypeAlias
 
 from ripieno._shared.run_logging.script_startup.ripieno_import_hook import call_after_import
+from ripieno._shared.warning_kinds import Warn
 
 Destination: TypeAlias = Callable[[Mapping[str, Any], IO[bytes] | None], None]
 """A callable that stores a JSON record and, if the record names a file, its contents."""
@@ -92,8 +92,7 @@ def _install_redirection() -> None:
             import_module("ripieno._shared.run_logging.mlflow_redirection").install()
         except (ImportError, AttributeError) as error:
             functions.redirect_logging()
-            warnings.warn(
+            Warn.DELAYED.issue(
                 f"with this MLflow version, a task cannot log tables or models, or log through MlflowClient ({error}). "
-                "Use mlflow.log_metric, mlflow.log_artifact and the like, or upgrade Ripieno.",
-                stacklevel=1,
+                "Use mlflow.log_metric, mlflow.log_artifact and the like, or upgrade Ripieno."
             )

@@ -29,6 +29,7 @@ from torch.utils.data import (
     default_collate,
 )
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.rng_seeding import seed_shared_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.default_prediction_columns import Targets, make_default_columns
@@ -304,9 +305,11 @@ class LightningTask(Task):
         in_eval = {id(p) for child in vars(model).get("_ripieno_eval_modules", ()) for p in child.parameters(False)}
         if names := [name for name, p in trained.items() if id(p) in in_eval]:
             self._warn_once(
-                f"{owner} is built with trainable layers in eval mode ({_abbreviate(names)}), and they stay in eval "
-                "mode during training, as in Lightning. To enable dropout, batch statistics and activation "
-                "checkpointing in these layers, call their train() in the constructor."
+                Warn.AS_WRITTEN.text(
+                    f"{owner} is built with trainable layers in eval mode ({_abbreviate(names)}), and they stay in "
+                    "eval mode during training, as in Lightning. To enable dropout, batch statistics and activation "
+                    "checkpointing in these layers, call their train() in the constructor."
+                )
             )
         optimizers = self._build_optimizers(model) if self._has_hook(model, "configure_optimizers") else []
         optimized = {id(p) for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]}

@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 from msgspec import structs
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.engine.core.messages import (
     CAUGHT_ERROR,
@@ -203,11 +204,12 @@ def _summarize(session: ServerSession, settings: ProjectSettings) -> Iterator[tu
     if (report.strategy or activity.requested_updates) and (
         warning := describe_untrained(activity.trained, settings.clients, activity.requested_updates - activity.updates)
     ):
-        yield "warning", warning
+        yield Warn.WEAKER.row(warning)
     if not report.arrays:
-        yield (
-            "warning",
-            "the run has saved no model: no Flower Strategy held a final one, and none was sent for evaluation",
+        yield Warn.AS_WRITTEN.row(
+            "the run has saved no model: no Flower Strategy held a final one, and none was sent for evaluation"
         )
     elif not session.has_learned:
-        yield "warning", "the strategy never changed the global model, so the saved weights are the initial ones"
+        yield Warn.AS_WRITTEN.row(
+            "the strategy never changed the global model, so the saved weights are the initial ones"
+        )

@@ -10,15 +10,13 @@ from types import SimpleNamespace
 from typing import Any
 
 import optuna
-import structlog
 from optuna.trial import FrozenTrial, TrialState
 
 from ripieno._shared.private_names import get_private, set_private
+from ripieno._shared.warning_kinds import Warn
 
 OUTAGE_S, RETRY_S = 600.0, 1.0
 EXHAUSTIVE_SAMPLERS = (optuna.samplers.GridSampler, optuna.samplers.BruteForceSampler)
-
-_log = structlog.get_logger()
 
 
 class StorageUnavailable(Exception):
@@ -50,7 +48,7 @@ class RetryingStorage:
                     raise
                 if deadline_s is None:
                     deadline_s = monotonic() + OUTAGE_S
-                    _log.warning("training_warning", message=f"waiting for the study's database: {cause}")
+                    Warn.WAITING.emit("training_warning", message=f"waiting for the study's database: {cause}")
                 self._has_given_up |= monotonic() > deadline_s or self._is_stopped()
                 if self._has_given_up:
                     raise StorageUnavailable(cause) from error

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pickle
-import warnings
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
@@ -20,6 +19,7 @@ from optuna.distributions import BaseDistribution, CategoricalDistribution
 from optuna.trial import FrozenTrial, TrialState
 
 from ripieno._shared.private_names import get_private, set_private
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.journaled_choices import DATABASE, SAMPLER, get_background
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import TrialDetails
 from ripieno.orchestrator.errors import BadInput
@@ -87,7 +87,7 @@ class StudyAdvisor:
             return _load_advisor, (dump_bytes(self._given), self._progress.left, "")
         except Exception as error:  # the user's objects may raise anything
             why = f"the study with its {type(self._given.sampler).__name__} cannot be pickled ({error})"
-            warnings.warn(f"{why}, so `ripieno resume` cannot continue this search", stacklevel=2)
+            Warn.SLOWER.issue(f"{why}, so `ripieno resume` cannot continue this search", stacklevel=2)
             return _load_advisor, (b"", 0, why)
 
     def restore(self, folder: str, saved: str, missed: Sequence[tuple[Request, Advice]]) -> None:
@@ -288,7 +288,7 @@ class StudyAdvisor:
         first = self._choices.setdefault(name, distribution)
         if _describe_kind(first) != (kind := _describe_kind(distribution)):
             alias = f"{name} {kind}"
-            warnings.warn(
+            Warn.RECOVERED.issue(
                 f"Optuna cannot change a parameter's choices or scale, so the study has {alias!r}", stacklevel=2
             )
             return self._suggest(trial, alias, distribution)
@@ -321,7 +321,7 @@ class StudyAdvisor:
             if isinstance(error := write.exception(), StorageUnavailable):
                 raise error
             if error:
-                warnings.warn(f"the study could not store a value of trial {ended.number}: {error}", stacklevel=1)
+                Warn.DELAYED.issue(f"the study could not store a value of trial {ended.number}: {error}")
         return self._study.tell(attempt.trial or ended.number, ended.values, ended.state, skip_if_finished=True)
 
 
