@@ -415,4 +415,19 @@ decides_output_kind = _since(7)
 
 # -- Version 8: search and merge ---------------------------------------------------------------------------------------
 
+finishes_leading_trial = _since(8)
+"""Successive halving trains its leader to the last rung, however few trials there are."""
+
+averages_searched_seeds = _since(8)
+"""Trials that differ only in a seed are ranked by their mean score."""
+
+delivers_better_trial = _since(8)
+"""A search delivers the chosen configuration's finished trial if that is clearly better than its retrained models."""
+
+fails_arbitrary_choice = _since(8)
+"""An AutoHAS search fails if the scores that guided it were no better than chance."""
+
+converts_merge_sources = _since(8)
+"""Before weights are merged, sources with other model arguments are converted to the merged model's."""
+
 # -- Version 8: predictions --------------------------------------------------------------------------------------------
