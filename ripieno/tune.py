@@ -198,8 +198,7 @@ class Tuner:
         advisor: TuneAdvisor = load_advisor(folder)
         if self._param_space:
             if self._trainable is None and advisor.lifecycle.space.objects:
-                warnings.warn("param_space has no effect without the trainable. Pass both", stacklevel=4)
-                return advisor
+                raise BadInput("the objects in param_space need the trainable. Pass both to Tuner.restore.")
             advisor.lifecycle.space.replace_objects(ParamSpace(self._param_space))
         return advisor
 

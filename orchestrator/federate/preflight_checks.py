@@ -37,6 +37,9 @@ def check_federate(spec: Spec, context: Context | None) -> Iterator[Violation]:
     assert federate is not None
     if federate.partition.natural is not None:  # the clients may have been counted since the spec was validated
         yield from validate_federate(spec)
+    if problem := federate.aggregation.check_cohort_size(federate.updates_per_round):
+        paths = (("federate", "aggregation"), ("federate", "clients_per_round"), ("federate", "clients"))
+        yield Violation(paths, f"federate.aggregation: {problem}.")
     yield from check_optimizer_section(("federate", "local", "optimizer"), federate.local.optimizer)
     if (schedule := federate.local.learning_rate_schedule) is not None:
         yield from check_scheduler("federate.local", schedule, federate.local.optimizer, federate.rounds - 1)

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
 from ripieno.orchestrator.engine.core.messages import AGGREGATOR, WORKER, Json
 from ripieno.orchestrator.federate.inherited_privacy_loss import list_events, load_prior_record, save_privacy_events
@@ -237,11 +238,6 @@ def _describe(spec: Spec) -> Pairs:
         ("rounds", f"{federate.rounds}, {_describe_quorum(federate)}"),
         ("client", "trains with the task's own code" if federate.own_training else local),
         ("aggregation", f"{federate.aggregation.method} ({rule})" if rule else federate.aggregation.method),
-        *(
-            [("warning", warning)]
-            if (warning := federate.aggregation.check_cohort_size(federate.updates_per_round))
-            else []
-        ),
         *([("compression", f"{federate.compression}")] if federate.compression else []),
         *([("secure sum", "the server sees only the sum of the updates")] if federate.secure_aggregation else []),
         *(
@@ -347,7 +343,7 @@ def _describe_kept_round(strategy: FederatedStrategy) -> Results:
     best = selection.best
     if not best.weights:
         return Results(
-            rows=[("warning", f"kept the last round, because validation {selection.metric} was never finite")]
+            rows=[Warn.WEAKER.row(f"kept the last round, because validation {selection.metric} was never finite")]
         )
     kept = f"the model of round {best.step:,}, validation {selection.metric} {best.value:.4g}"
     return Results(rows=[("kept", kept)], tags={"ripieno.kept_round": str(best.step)})

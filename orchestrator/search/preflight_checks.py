@@ -22,7 +22,11 @@ from ripieno.orchestrator.runtime.verb.check_initial_weights import check_start
 from ripieno.orchestrator.runtime.verb.check_optimizer import check_scheduler, find_invalid_option, find_optimizer_error
 from ripieno.orchestrator.runtime.verb.verb_interface import StageDryRun, get_distributed_trainer
 from ripieno.orchestrator.search.autohas.autohas_warnings import warn_of_short_trainings, warn_of_unused_autohas_options
-from ripieno.orchestrator.search.autohas.weight_sharing_checks import check_sliceable, check_supernet_start
+from ripieno.orchestrator.search.autohas.weight_sharing_checks import (
+    check_sliceable,
+    check_supernet_start,
+    describe_unshared_layer,
+)
 from ripieno.orchestrator.search.constraint_validation import apply_constraints, warn_of_unknown_choices
 from ripieno.orchestrator.search.earlier_search import build_scope, count_trials, resolve_earlier_search
 from ripieno.orchestrator.search.federated.spec_validation import check_federated_search, plan_federated_dry_run
@@ -110,6 +114,8 @@ def _check_weight_sharing(spec: Spec, search: Search, space: Space, task: Task) 
     decisions = discretize(space, options.values)
     if uses_supernet(spec) or options.resolve_weights(decisions) != "fresh":
         yield from check_sliceable(task, list_covering_architectures(decisions, get_trial_defaults(search)))
+    if search.has_supernet and (problem := describe_unshared_layer(spec, task)):
+        yield Violation((SPACE, ("search", "method")), f"search.space: {problem}.")
 
 
 def check_earlier_search(spec: Spec, search: Search) -> Iterator[Violation]:

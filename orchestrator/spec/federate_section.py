@@ -245,7 +245,7 @@ class Aggregation(OneOf):
         return 0.0 if self.is_flower_server else make_rule(self.settings).get_proximal()
 
     def check_cohort_size(self, clients: int) -> str:
-        """Return the rule's warning for a round with so few updates, if it has one."""
+        """Return why the rule does not work on so few updates, or ""."""
         return "" if self.is_flower_server else make_rule(self.settings).check_cohort_size(clients)
 
 

@@ -11,6 +11,7 @@ import torch
 from safetensors.torch import load_file
 
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.federate.preflight_checks import check_federate
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.replay.weight_verification import replay
@@ -250,9 +251,12 @@ def test_personalized_clients_are_evaluated_with_their_own_heads_and_replay_exac
     assert last["own_accuracy_worst"] <= last["own_accuracy_q10"] <= last["own_accuracy_q90"]
 
 
-def test_trimmed_mean_warns_when_it_trims_nothing(tmp_path: Path) -> None:
-    spec = federated(tmp_path, rounds=1, clients_per_round=4, aggregation="trimmed_mean")
-    assert "trims nothing" in dict(start(spec, open_pool=open_inline_pool).rows)["warning"]
+@pytest.mark.parametrize(("rule", "enough"), [("trimmed_mean", 5), ({"krum": {"byzantine": 2}}, 7)])
+def test_a_robust_rule_is_rejected_for_rounds_that_it_cannot_protect(rule, enough, tmp_path: Path) -> None:
+    assert not [*check_federate(federated(tmp_path, clients_per_round=enough, aggregation=rule), None)]
+    (violation,) = check_federate(federated(tmp_path, clients_per_round=enough - 1, aggregation=rule), None)
+    assert violation.paths[0] == ("federate", "aggregation")
+    assert f"{enough} clients" in violation.message
 
 
 def test_the_summary_names_the_classes_that_the_proxy_set_lacks(tmp_path: Path) -> None:

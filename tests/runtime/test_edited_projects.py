@@ -234,6 +234,15 @@ def test_a_merge_builds_the_models_that_were_trained():
         merge("a", "c")
 
 
+def test_a_merge_refuses_an_edit_that_it_cannot_check(monkeypatch):
+    train("a")
+    set_activation("Sigmoid")
+    train("b", SPEC | UNTRACKED | {"seed": 1})
+    monkeypatch.setattr("ripieno.orchestrator.runs.preflight.source_run_code.MAX_CHECKED_BYTES", 0)
+    with pytest.raises(SpecInvalid, match=r"kept_layers\.py"):
+        merge("a", "b")
+
+
 def test_a_merge_takes_an_edit_that_leaves_the_models_as_they_are():
     train("a")
     metrics = "\n    def metrics(self, model, batch):\n        return {**super().metrics(model, batch), 'added': 3.0}\n"

@@ -20,6 +20,7 @@ from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValu
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.runs.replay.model_export import export
 from ripieno.orchestrator.runs.state_machine_factory import build_core
@@ -28,8 +29,9 @@ from ripieno.orchestrator.runtime.workers.work_item_execution import make_execut
 from ripieno.orchestrator.search.autohas.strategy import supernet_search
 from ripieno.orchestrator.search.methods.autohas_policy import Policy, rank
 from ripieno.orchestrator.search.verb_definition import SEARCH
-from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.trainers import Context, Split, load_task, run_kind
+from ripieno.trainers.errors import ModelUnsupported
 from ripieno.trainers.models.supernet_module import Supernet
 from ripieno.trainers.rng_seeding import derive_seed
 from tests.support import standin
@@ -247,14 +249,33 @@ def test_without_a_budget_all_finalists_are_retrained(tmp_path, monkeypatch):
     assert recorder.count_steps() == pytest.approx(100 + 6 * (20 + 128 / 48), rel=0.03)
 
 
-def test_a_layer_that_the_supernet_lacks_stays_untrained_with_a_warning():
+def test_a_supernet_refuses_a_layer_that_it_lacks():
     def build(arguments):
         return nn.Sequential(*(nn.Linear(2, 2) for _ in range(arguments["depth"])))
 
     supernet = Supernet(build, [{"depth": 1}])
-    with pytest.warns(UserWarning, match=r"1\.(weight|bias)"):
+    with pytest.raises(ModelUnsupported, match=r"1\.(weight|bias)"):
         supernet.select({"depth": 2})
-    assert [layer.weight.requires_grad for layer in supernet.bind()] == [True, False]
+
+
+class OptionalLayers(Xor):
+    """Without both optional layers, the last one has a name that no other architecture gives it."""
+
+    def model(self, norm=True, dropout=True):
+        optional = [nn.LayerNorm(16)] * norm + [nn.Dropout(0.1)] * dropout
+        return nn.Sequential(nn.Linear(2, 16), nn.ReLU(), *optional, nn.Linear(16, 2))
+
+
+def test_short_runs_replace_a_default_supernet_that_lacks_a_layer(tmp_path):
+    def check_options(autohas, dropout=(False, True)):
+        space = {"model.norm": {"choice": [False, True]}, "model.dropout": {"choice": list(dropout)}}
+        return check(make_spec(tmp_path, autohas, {"task": f"{__name__}:OptionalLayers"}, space=space))
+
+    assert isinstance(SEARCH.strategy(check_options({}, [True])), supernet_search.SupernetSearch)
+    short = check_options({"cost": {"parameters": 99}}).search
+    assert (short.autohas.weights, short.autohas.cost.parameters) == ("kept", 99)
+    with pytest.raises(SpecInvalid, match=r"2\.(weight|bias).*kept"):
+        check_options({"weights": "supernet"})
 
 
 def test_a_scripted_model_trains_the_shared_weights():

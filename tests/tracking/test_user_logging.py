@@ -92,12 +92,13 @@ def test_a_model_that_is_logged_with_mlflow_is_stored_as_files(folder):
 
 
 @pytest.mark.soak
-def test_registering_from_user_code_gives_a_warning(folder, tmp_path, monkeypatch):
+def test_registering_from_user_code_is_refused(folder, tmp_path, monkeypatch):
     monkeypatch.setattr("mlflow.tracking._model_registry.utils._registry_uri", sqlite_uri(tmp_path))
     example = np.zeros((2, 2), "float32")
     logged = mlflow.pytorch.log_model(torch.nn.Linear(2, 1), name="own", pip_requirements=[], input_example=example)
-    with pytest.warns(UserWarning, match="registered_as"):
+    with pytest.raises(mlflow.MlflowException, match="registered_as"):
         mlflow.register_model(logged.model_uri, "own")
+    assert not mlflow.MlflowClient().search_model_versions("name = 'own'")
 
 
 @pytest.mark.slow

@@ -198,7 +198,7 @@ class Rule(Struct, frozen=True, forbid_unknown_fields=True):
             clients: Number of updates in a round.
 
         Returns:
-            A warning for the user, or "".
+            The problem and its fix, or "". A spec whose full rounds have a problem is rejected.
         """
         return ""
 

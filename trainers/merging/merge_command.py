@@ -199,14 +199,14 @@ def _order_models(request: Request, method: Recipe | None, options: Options, err
         return names
     if is_chronological and by_step != written:
         print(f"order, by step: {', '.join(names)}. To merge them in the given order, pass --keep-order")
-    elif is_chronological or names != written:
+    elif is_chronological or request.keep_order or names != written:
         print(f"order: {', '.join(names)}")
     elif by_step != written and _depends_on_order(request, options):
-        print(
-            f"warning: the models are merged in the given order, {', '.join(names)}, which is not that of their steps. "
-            "To order them by step, quote the pattern, as in 'checkpoint-*'. To confirm this order, pass --keep-order",
-            file=sys.stderr,
+        problem = (
+            f"the options depend on the order of the models, but {', '.join(names)} is a shell's order and not that of "
+            "their steps. To order them by step, quote the pattern, as in 'checkpoint-*'. To keep it, pass --keep-order"
         )
+        errors.append(SourceInvalid(names[0], problem))
     return names
 
 

@@ -7,8 +7,7 @@ Each architecture is built by `Task.model`, and its parameters are replaced by s
 from __future__ import annotations
 
 import json
-import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 import torch
@@ -16,6 +15,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from ripieno._shared import behaviors
+from ripieno.trainers.errors import ModelUnsupported
 from ripieno.trainers.models.packed_weights import Packing
 from ripieno.trainers.models.supernet_weight_slicing import Region, Share
 from ripieno.trainers.rng_seeding import seed_shared_rngs
@@ -55,7 +55,7 @@ class _Subnet(NamedTuple):
     """A built architecture, with the source of each trainable parameter and the initial value of each buffer."""
 
     model: nn.Module
-    parameters: list[tuple[SharedPart | Tensor, list[_Slot]]]
+    parameters: list[tuple[SharedPart, list[_Slot]]]
     buffers: list[tuple[nn.Module, str, Tensor]]
     size_bytes: int
 
@@ -129,7 +129,7 @@ class Supernet(nn.Module):
             self.select(self._largest)
         subnet = next(reversed(self._subnets.values()))
         for source, slots in subnet.parameters:
-            tensor = source.read(self._shared[source.name]) if isinstance(source, SharedPart) else source
+            tensor = source.read(self._shared[source.name])
             bound: Any = nn.Parameter(tensor.detach().clone()) if copy else tensor
             for owner, name in slots:
                 owner._parameters[name] = bound
@@ -141,9 +141,9 @@ class Supernet(nn.Module):
 
     def _locate(self, uses: Sequence[_Use]) -> dict[int, SharedPart]:
         parts = {}
-        for use in {id(use.parameter): use for use in reversed(uses)}.values():  # a tied one goes by its first name
-            share, key = use.share, use.share.find_key(self._shapes)
-            if key in self._names and all(map(int.__le__, share.shape, full := self._shapes[key])):
+        for use in _list_first_uses(uses):
+            if _is_covered(share := use.share, self._shapes):
+                full = self._shapes[key := share.find_key(self._shapes)]
                 region = None if share.shape == full else share.locate(share.shape, full)
                 unpacked = full if share.packing.blocks else None
                 parts[id(use.parameter)] = SharedPart(self._names[key], region, unpacked, tuple(use.parameter.shape))
@@ -154,11 +154,11 @@ class Supernet(nn.Module):
             model = self._build(arguments)
         uses, device = list(_list_uses(model, self._behavior)), next(self.parameters()).device
         parts = self._locate(uses)
-        parameters: dict[int, tuple[SharedPart | Tensor, list[_Slot]]] = {}
+        parameters: dict[int, tuple[SharedPart, list[_Slot]]] = {}
         for use in uses:
-            if (key := id(use.parameter)) not in parameters:
-                parameters[key] = parts[key] if key in parts else _keep_untrained(use, device), []
-            parameters[key][1].append((use.owner, leaf := use.name.rpartition(".")[2]))
+            if (key := id(use.parameter)) not in parts:
+                raise ModelUnsupported(_describe_unshared(use, arguments))
+            parameters.setdefault(key, (parts[key], []))[1].append((use.owner, leaf := use.name.rpartition(".")[2]))
             if not isinstance(use.owner, torch.jit.ScriptModule):  # where None would remove the parameter
                 use.owner._parameters[leaf] = None
         for norm in (child for child in model.modules() if isinstance(child, _BatchNorm)):
@@ -179,15 +179,44 @@ class Supernet(nn.Module):
         owner._parameters[leaf] = self._shared[name] = parameter
 
 
-def _keep_untrained(use: _Use, device: torch.device) -> Tensor:
-    warnings.warn(
-        f"some architectures in search.space will score too low: their parameter {use.name} of shape "
-        f"{list(use.parameter.shape)} is missing from the shared weights (supernet) and stays untrained. Give "
-        "alternative layers different attribute names, or set search.method.autohas.weights to `kept` to train each "
-        "candidate briefly",
-        stacklevel=1,
+def find_unshared_parameter(
+    build: Callable[[Mapping[str, Any]], nn.Module | None],
+    covering: Sequence[Mapping[str, Any]],
+    others: Sequence[Mapping[str, Any]],
+    behavior: int,
+) -> str:
+    """Describe a parameter of `others` that a supernet of `covering` lacks, or return "". Reads only shapes."""
+    shapes: dict[str, tuple[int, ...]] = {}
+    for model in map(build, reversed(covering)):
+        if model is None:
+            return ""
+        for use in _list_uses(model, behavior):
+            key = use.share.find_key(shapes)
+            shapes[key] = tuple(map(max, shapes.get(key, use.share.shape), use.share.shape))
+    for arguments in others:
+        uses = [] if (model := build(arguments)) is None else [*_list_uses(model, behavior)]
+        for use in _list_first_uses(uses):
+            if not _is_covered(use.share, shapes):
+                return _describe_unshared(use, arguments)
+    return ""
+
+
+def _list_first_uses(uses: Sequence[_Use]) -> Iterable[_Use]:
+    """Return one use of each parameter. A tied one goes by its first name."""
+    return {id(use.parameter): use for use in reversed(uses)}.values()
+
+
+def _is_covered(share: Share, shapes: Mapping[str, tuple[int, ...]]) -> bool:
+    key = share.find_key(shapes)
+    return key in shapes and all(map(int.__le__, share.shape, shapes[key]))
+
+
+def _describe_unshared(use: _Use, arguments: Mapping[str, Any]) -> str:
+    return (
+        f"a supernet cannot train the architecture {dict(arguments)}, because its parameter {use.name} of shape "
+        f"{list(use.parameter.shape)} exists only for a combination of options. Set search.method.autohas.weights to "
+        "`kept`, which trains each candidate briefly"
     )
-    return use.parameter.detach().to(device)
 
 
 def _allow_single_value(norm: _BatchNorm, inputs: tuple[Tensor, ...]) -> None:

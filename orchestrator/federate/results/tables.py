@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 from torch import Tensor, arange, linspace, tensor
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import Row
 from ripieno.orchestrator.engine.spaces.trial_score import infer_direction
 from ripieno.orchestrator.federate.natural_partition import label_clients
@@ -53,7 +54,7 @@ def write_federation(finished: FinishedRun, partition: Tensors) -> Results:
         if departure := describe_departure(federate, finished.spec.behavior):
             pairs.append(("aggregation", f"{federate.aggregation.method}, {departure}"))
         warning = federate.aggregation.check_cohort_size(int(min(row.metrics["counted"] for row in rounds)))
-        pairs += [("warning", warning)] if warning else []
+        pairs += [Warn.RECOVERED.row(f"a round went on without some of its clients: {warning}")] if warning else []
     pairs += summarize_proxy_use([row.metrics for row in rounds])
     pairs += _summarize_client_spread(rounds[-1].metrics if rounds else {})
     names = list(label_clients(finished.spec.federate).values())

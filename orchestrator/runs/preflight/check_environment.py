@@ -24,6 +24,7 @@ from ripieno.orchestrator.federate.own_training_checks import choose_task_defaul
 from ripieno.orchestrator.runs.preflight.exception_conversion import run_guarded
 from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.runtime.user_code.callback_loading import check_callbacks
+from ripieno.orchestrator.search.autohas.weight_sharing_checks import choose_short_runs
 from ripieno.orchestrator.spec.fallback_values import apply_fallback
 from ripieno.orchestrator.spec.multi_stage_specs import UNFINISHED, extract_stage, preview_stage, resolve_stage
 from ripieno.orchestrator.spec.run_references import AFTER
@@ -147,7 +148,9 @@ def _check_stages(spec: Spec, *, use_gpu: bool = False, loads_task: bool = True)
         if len(stage.given) != 1:
             continue
         context = contexts[stage.task]
-        for default in () if context is None else [*choose_task_defaults(stage, context)]:
+        for default in (
+            () if context is None else [*choose_task_defaults(stage, context), *choose_short_runs(stage, context.task)]
+        ):
             located = default._replace(paths=((*prefix, *default.paths[0]),))
             yield located
             spec = apply_fallback(spec, located)

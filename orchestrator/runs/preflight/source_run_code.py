@@ -11,8 +11,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-import structlog
-
 from ripieno._shared.code_importer import SourceFiles, get_active_copy, get_active_files
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.storage.code_copies import find_latest_version, read_copy
@@ -37,8 +35,6 @@ from ripieno.orchestrator.spec.validation_errors import Violation
 MAX_CHECKED_BYTES = 2 << 30
 """A larger model is not built on the engine's host."""
 
-_log = structlog.get_logger()
-
 
 def choose_code(spec: Spec) -> Iterator[Violation]:
     """Switch to a source run's code if necessary, and report sources that no single version reproduces."""
@@ -53,26 +49,26 @@ def choose_code(spec: Spec) -> Iterator[Violation]:
     present = get_active_copy()
     assert present is not None
     with _restore_import_path(), use_copy(present, _list_import_folders()):
-        verdicts = [*map(_reproduces, sources)]
-    if all(verdicts):
+        is_same = all(  # the task may have a new name
+            any(_reproduces(run, task) for task in dict.fromkeys([run.spec.task, spec.task])) for run in sources
+        )
+    if is_same:
         Warn.UNUSED.emit("source_code_changed", files=files, runs=runs, so="the present code gives the same outputs")
         return
     for candidate in (run for run in sources if run.spec.task == spec.task):
         with _restore_import_path(), use_run_code(candidate.files, candidate.started):
-            fits = all(run is candidate or _reproduces(run) for run in sources)
+            fits = all(run is candidate or _reproduces(run, run.spec.task) for run in sources)
         if fits:
             adopt_run_code(candidate.files, candidate.started)
             so = f"this run uses the code of {candidate.files.run}"
             Warn.RECOVERED.emit("source_code_changed", files=files, runs=runs, so=so)
             return
-    if any(verdict is False and run.spec.task == spec.task for run, verdict in zip(sources, verdicts, strict=True)):
-        yield Violation(
-            (("task",),),
-            f"task: the runs {runs} were trained with different versions of {files}, and no version reproduces all of "
-            "their outputs. Use runs of one version, or make the difference an argument of Task.model.",
-        )
-    else:
-        _log.warning("source_code_changed", files=files, runs=runs, so="the present code may compute something else")
+    yield Violation(
+        (("task",),),
+        f"task: {files} changed since the training of {runs}, and no version is known to reproduce all of their "
+        "outputs. Use runs of one version, or make the difference an argument of Task.model. To use the present code "
+        "regardless, name each run's model.safetensors in place of the run.",
+    )
 
 
 def _read_sources(spec: Spec) -> Sequence[RecordedRun]:
@@ -109,8 +105,8 @@ def _list_changes(run: RecordedRun) -> list[str]:
     return changed
 
 
-def _reproduces(run: RecordedRun) -> bool | None:
-    """Return whether the active copy gives a run's recorded outputs, or None if that cannot be checked."""
+def _reproduces(run: RecordedRun, task: str) -> bool:
+    """Return whether the active copy of `task` is known to give a run's recorded outputs."""
     from ripieno.orchestrator.runtime.workers.model_loading import load_trained_model
     from ripieno.trainers.tasks.recorded_outputs import check_outputs, read_outputs
     from ripieno.trainers.weights.model_description import read_model_arguments
@@ -119,11 +115,11 @@ def _reproduces(run: RecordedRun) -> bool | None:
         return True
     weights = run.files.model
     if not weights.exists() or weights.stat().st_size > MAX_CHECKED_BYTES or not read_outputs(run.files.example).values:
-        return None
+        return False
     try:
         with isolate_user_code():
-            _, model = load_trained_model(run.spec.task, read_model_arguments(weights), weights, ())
-            return None if check_outputs(model, run.files.example) else True
+            _, model = load_trained_model(task, read_model_arguments(weights), weights, ())
+            return not check_outputs(model, run.files.example)
     except Exception:  # the outputs differ, or the user's code has raised
         return False
 

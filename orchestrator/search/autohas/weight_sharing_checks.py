@@ -1,14 +1,20 @@
-"""The preflight checks that AutoHAS can slice the layers whose size it searches, and the weights it starts from."""
+"""The preflight checks that AutoHAS can share the layers that it searches, and the weights it starts from."""
 
 from __future__ import annotations
 
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from random import Random
 from typing import TYPE_CHECKING, Any
 
+from ripieno.orchestrator.engine.spaces.architecture_parameters import MODEL, list_covering_architectures
+from ripieno.orchestrator.engine.spaces.space_discretization import build_config, discretize
+from ripieno.orchestrator.engine.spaces.space_parsing import read_space
 from ripieno.orchestrator.runtime.verb.check_initial_weights import check_start
 from ripieno.orchestrator.search.autohas.supernet_search_definition import build_supernet_arguments
-from ripieno.orchestrator.search.trial_settings_and_results import get_search_section
+from ripieno.orchestrator.search.spec_validation import uses_supernet
+from ripieno.orchestrator.search.trial_settings_and_results import get_search_section, get_trial_defaults
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.validation_errors import Violation, reject
 from ripieno.trainers.models.reserved_kwarg_names import COVERING, strip_freeze_patterns
@@ -17,6 +23,8 @@ if TYPE_CHECKING:
     from torch import nn
 
     from ripieno.trainers import Context, Task
+
+SAMPLED_ARCHITECTURES = 48
 
 
 def check_sliceable(task: Task, architectures: Sequence[Mapping[str, Any]]) -> Iterator[Violation]:
@@ -39,6 +47,38 @@ def check_sliceable(task: Task, architectures: Sequence[Mapping[str, Any]]) -> I
                     )
                     yield reject(("search", "space"), why, ("search", "method"))
                     return
+
+
+def choose_short_runs(spec: Spec, task: Task) -> Iterator[Violation]:
+    """Yield short runs as the fallback for a default supernet that could not train every architecture."""
+    search = spec.search
+    if search is None or search.autohas is None or search.has_supernet or read_space(search.space)[1]:
+        return
+    if uses_supernet(spec) and describe_unshared_layer(spec, task):
+        options = search.autohas.model_dump(mode="json", exclude_defaults=True)
+        yield Violation((("search", "method"),), "", fallback={"autohas": {**options, "weights": "kept"}})
+
+
+def describe_unshared_layer(spec: Spec, task: Task) -> str:
+    """Describe a layer that exists only for a combination of options, and that the supernet thus lacks, or return "".
+
+    Cost: one call of model() for each option, and for up to `SAMPLED_ARCHITECTURES` random architectures.
+    """
+    from ripieno.trainers.models.supernet_module import find_unshared_parameter
+
+    search = get_search_section(spec)
+    assert search.autohas is not None
+    decisions, training = discretize(read_space(search.space)[0], search.autohas.values), get_trial_defaults(search)
+    if sum(decision.name.startswith(MODEL) and len(decision.options) > 1 for decision in decisions) < 2:
+        return ""
+    covering, rng = list_covering_architectures(decisions, training), Random(0)
+    sampled: list[Mapping[str, Any]] = []
+    for _ in range(SAMPLED_ARCHITECTURES):
+        config = build_config(decisions, [rng.randrange(len(decision.options)) for decision in decisions])
+        arguments = training.build_model_arguments({k: v for k, v in config.items() if k.startswith(MODEL)})
+        if arguments not in (*covering, *sampled):
+            sampled.append(arguments)
+    return find_unshared_parameter(partial(_build_model, task), covering, sampled, spec.behavior) if sampled else ""
 
 
 def check_supernet_start(spec: Spec, start: str, context: Context | None) -> Iterator[Violation]:

@@ -9,18 +9,19 @@ from __future__ import annotations
 import io
 import json
 import posixpath
-import warnings
 from collections.abc import Callable, Sequence
-from functools import cached_property, partial
+from functools import cached_property, partial, wraps
 from itertools import groupby
 from pathlib import Path
 from typing import Any
 
 from mlflow.entities import Experiment, FileInfo, LoggedModel, Run, RunTag
+from mlflow.exceptions import MlflowException
 from mlflow.store.artifact.artifact_repo import ArtifactRepository
 from mlflow.store.artifact.artifact_repository_registry import _artifact_repository_registry
 from mlflow.store.entities.paged_list import PagedList
 from mlflow.tracking import fluent
+from mlflow.tracking._model_registry.client import ModelRegistryClient
 from mlflow.tracking._tracking_service.utils import _tracking_store_registry
 from mlflow.utils.async_logging.run_operations import RunOperations
 from mlflow.utils.validation import _validate_metric
@@ -46,7 +47,6 @@ from ripieno._shared.run_logging.mlflow_function_redirection import (
 from ripieno._shared.run_logging.scope import get_scope
 
 MODEL_PREFIX = "m-ripieno-"
-VERSIONS_TAG = "mlflow.modelVersions"  # set when a logged model is registered
 ID_KEYWORDS = ("run_id", "model_id", "experiment_id", "experiment_ids")
 TABLE_SUFFIXES, MAX_TABLE_BYTES = (".json", ".parquet"), 16 << 20
 
@@ -60,6 +60,22 @@ def install() -> None:
     _artifact_repository_registry.register(ROOT.partition(":")[0], _Artifacts)
     _tracking_store_registry.get_store = call_by_scope(get_store, lambda *a, **k: _Store(partial(get_store, *a, **k)))
     fluent._active_run_stack.get = call_by_scope(get_stack, lambda: [start_run()])
+    ModelRegistryClient.create_model_version = _refuse_own_models(ModelRegistryClient.create_model_version)
+
+
+def _refuse_own_models(create_version: Callable[..., Any]) -> Any:
+    """Guard the registry against versions of the stand-in run's models, which nobody could load."""
+
+    @wraps(create_version)
+    def create(*arguments: Any, **keywords: Any) -> Any:
+        if keywords.get("run_id") == RUN_ID or keywords.get("model_id") in _models:
+            raise MlflowException(
+                "a task or objective cannot register a model that it has logged, because that model has no ID in "
+                "MLflow yet. Use the spec key registered_as, or register the logged model after the run."
+            )
+        return create_version(*arguments, **keywords)
+
+    return create
 
 
 class _RunCalls:
@@ -107,14 +123,6 @@ class _RunCalls:
             write_model(_models[model_id].name)
         return _models[model_id]
 
-    def set_logged_model_tags(self, model_id: str, tags: Sequence[Any]) -> None:
-        if any(tag.key == VERSIONS_TAG for tag in tags):
-            warnings.warn(
-                "a model that a task or objective registers itself cannot be loaded from the registry, because it has "
-                "no ID in MLflow yet. Use the spec key registered_as, or register the logged model after the run.",
-                stacklevel=1,
-            )
-
     def get_experiment(self, experiment_id: str) -> Experiment:
         return EXPERIMENT
 
@@ -125,7 +133,7 @@ class _RunCalls:
         """Ripieno sets the run's status, and links a model to the run once it is finalized."""
 
     log_batch_async, log_metric_async, log_param_async, set_tag_async = log_batch, log_metric, log_param, set_tag
-    set_experiment_tag = ignore
+    set_experiment_tag = set_logged_model_tags = ignore
     update_run_info = log_outputs = record_logged_model = log_logged_model_params = ignore
 
 

@@ -35,6 +35,11 @@ CORRECTIONS = (
         r"Measured\.loss\(\) raises",
         "The check passed a task whose loss raises an exception on its own data, so its run failed later.",
     ),
+    Difference(
+        '"clients_per_round": 6, .*{"krum": {"byzantine": 3}}',
+        "krum needs 9 clients",
+        "The rule could not tolerate as many faulty clients as the spec asked for.",
+    ),
 )
 """Each with the wrong result that it corrects."""
 

@@ -62,7 +62,7 @@ def test_only_a_series_in_a_shells_order_is_sorted():
         (["ema", "--option", "decay=0.5", *BY_SHELL], BY_STEP, 562.5),
         (["lawa", "--option", "latest=2", "--keep-order", *BY_SHELL], BY_SHELL, 125),
         (["linear", "--option", 'weight={"each": [1, 1, 2]}', "step-*"], BY_STEP, 562.5),
-        (["linear", "--option", 'weight={"each": [1, 1, 2]}', *BY_SHELL], BY_SHELL, 325),
+        (["linear", "--option", 'weight={"each": [1, 1, 2]}', "--keep-order", *BY_SHELL], BY_SHELL, 325),
     ],
 )
 def test_the_command_merges_in_the_order_that_it_prints(checkpoints, capsys, words, order, step):
@@ -71,6 +71,12 @@ def test_the_command_merges_in_the_order_that_it_prints(checkpoints, capsys, wor
     assert ", ".join(order) in "".join(capsys.readouterr())
     manifest = json.dumps(json.loads(Path("out/merge.json").read_text())["sources"])
     assert sorted(order, key=manifest.index) == order
+
+
+def test_weights_by_position_are_not_applied_to_a_shells_order(checkpoints, capsys):
+    assert run_merge_command(["linear", "--option", 'weight={"each": [1, 1, 2]}', *BY_SHELL, "--out", "out"]) == 2
+    assert "--keep-order" in capsys.readouterr().err
+    assert not Path("out").exists()
 
 
 def test_a_spec_sorts_a_pattern_and_keeps_a_written_list(checkpoints):
