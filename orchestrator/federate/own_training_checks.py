@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import Warn, WarningText
 from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
 from ripieno.orchestrator.federate.natural_partition import choose_clients
 from ripieno.orchestrator.spec.federate_section import Federate, Local
@@ -73,7 +74,7 @@ def check_own_training(spec: Spec, context: Context) -> Iterator[Violation]:
         yield from _check_without_data(federate, task)
 
 
-def describe_unused_server(spec: Spec) -> Iterator[str]:
+def describe_unused_server(spec: Spec) -> Iterator[WarningText]:
     """Yield a warning if the task's clients belong to a Flower project that has a server of its own."""
     if not (spec.federate and spec.federate.own_training and (server := find_server_of_task(spec.task))):
         return
@@ -81,7 +82,7 @@ def describe_unused_server(spec: Spec) -> Iterator[str]:
     keys = ", ".join(dict(flatten_table(overrides))) if isinstance(overrides, Mapping) else ""
     unread = f" The run_config overrides ({keys}) have no effect unless a client reads them." if keys else ""
     fix = "add `flower` to the compared rules" if spec.search else "use: ripieno run PROJECT_FOLDER"
-    yield (
+    yield Warn.UNUSED.text(
         f"the project's ServerApp {server} is not used: the spec replaces its strategy, rounds and configs.{unread} "
         f"To run that server, {fix}"
     )

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ripieno._shared import behaviors
-from ripieno._shared.warning_kinds import Warn
+from ripieno._shared.warning_kinds import Warn, WarningText, make_declared_row
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
 from ripieno.orchestrator.engine.core.messages import AGGREGATOR, WORKER, Json
 from ripieno.orchestrator.federate.inherited_privacy_loss import list_events, load_prior_record, save_privacy_events
@@ -326,7 +326,7 @@ def _write_results(finished: FinishedRun) -> Results:
     ]
     rows = [*_describe_personal(finished), *rows, *finished.strategy.state.versions.weighting.list_warnings()]
     rows = [*rows, *private, *finished.strategy.excluded.rows(labels), *finished.strategy.state.traffic.rows()]
-    rows += [("warning", notice) for notice in describe_unused_server(finished.spec)]
+    rows += [make_declared_row(notice) for notice in describe_unused_server(finished.spec)]
     tags = {**lineage.tags, **written.tags, **kept.tags, **{f"ripieno.{name}": text for name, text in private}}
     return Results(
         tags=tags,
@@ -349,12 +349,12 @@ def _describe_kept_round(strategy: FederatedStrategy) -> Results:
     return Results(rows=[("kept", kept)], tags={"ripieno.kept_round": str(best.step)})
 
 
-def _warn_of_untrained_clients(strategy: FederatedStrategy) -> list[str]:
+def _warn_of_untrained_clients(strategy: FederatedStrategy) -> list[WarningText]:
     if not (trained := strategy.state.versions.trained):
         return []
     failures = sum(strategy.excluded.times.values()) + strategy.excluded.others
     warning = describe_untrained(len(trained), strategy.settings.population, failures)
-    return [warning] if warning else []
+    return [Warn.WEAKER.text(warning)] if warning else []
 
 
 def _describe_personal(finished: FinishedRun) -> Pairs:

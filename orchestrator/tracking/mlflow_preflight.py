@@ -19,8 +19,6 @@ from typing import TYPE_CHECKING, Any, Literal
 from urllib.error import HTTPError
 from urllib.parse import unquote, urlencode, urlsplit
 
-import structlog
-
 from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.forkserver import ForkServer, ForkServerUnavailable
 from ripieno.orchestrator.engine.storage.mlflow_uris import (
@@ -55,8 +53,6 @@ DATABASES = ("postgresql", "mysql", "mssql")
 SERVERS = ("http://", "https://")
 PROXIED = ("mlflow-artifacts:", *SERVERS)  # artifact locations that the server writes to
 QUERY = "SELECT experiment_id, lifecycle_stage, artifact_location FROM experiments WHERE name = :name"
-
-_log = structlog.get_logger()
 
 
 def describe_refused_scheme(uri: str) -> str:
@@ -133,7 +129,7 @@ def _describe_local_registry(registry: str) -> str:
 
 
 def _warn(message: str) -> str:
-    _log.warning("tracking_unavailable", message=message)
+    Warn.DELAYED.emit("tracking_unavailable", message=message)
     return message
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-import structlog
 import torch
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.journal.snapshots import from_json
 from ripieno.orchestrator.runtime.models.final_checkpoint import FinalCheckpoint
 from ripieno.orchestrator.train.strategy import SyncTrainingSettings
@@ -16,12 +16,10 @@ from ripieno.trainers import Tensors
 from ripieno.trainers.operations.all_reduce_replica import join_names
 from ripieno.trainers.weights.worker_local_tensor_placeholder import is_remote_ref
 
-_log = structlog.get_logger(__name__)
 
-
-def warn_about_difference(run: str, message: str) -> None:
+def warn_about_difference(run: str, kind: Warn, message: str) -> None:
     """Log a way in which continuing `run` differs from one uninterrupted run."""
-    _log.warning("continues_differently", run=run, message=message)
+    kind.emit("continues_differently", run=run, message=message)
 
 
 def pack_final_state(
@@ -37,13 +35,16 @@ def pack_final_state(
     for name, ref in refs.items():
         if is_remote_ref(value := checkpoint.read(ref)):
             warnings.append(
-                f"the earlier run did not save the error feedback of {name.partition('.')[2]} (the part of its "
-                "gradients that compression had not yet sent), so this run continues without that part"
+                (
+                    Warn.RECOVERED,
+                    f"the earlier run did not save the error feedback of {name.partition('.')[2]} (the part of its "
+                    "gradients that compression had not yet sent), so this run continues without that part",
+                )
             )
         else:
             values[name] = value
-    for warning in warnings:
-        warn_about_difference(checkpoint.run, warning)
+    for kind, message in warnings:
+        warn_about_difference(checkpoint.run, kind, message)
     progress = {name: torch.tensor(number, dtype=torch.float64) for name, number in numbers.items()}
     progress |= checkpoint.origin.to_tensors()
     return {"weights": checkpoint.weights, "optimizer": checkpoint.optimizer, "progress": progress | join_names(values)}

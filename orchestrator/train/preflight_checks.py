@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.storage.run_folder import SHARED_ROOT_VARIABLE
 from ripieno.orchestrator.runtime.strategy.batch_assignment import UNBOUNDED, Blocks, count_blocks_per_epoch
 from ripieno.orchestrator.runtime.strategy.learning_rate_scaling import count_schedule_steps
@@ -36,7 +36,7 @@ def check_train(spec: Spec, context: Context | None) -> Iterator[Violation]:
         and train.waits_for_retries
         and train.quorum.options.model_dump()["loss_floor"]
     ):
-        logging.getLogger("ripieno").warning(
+        Warn.UNUSED.log(
             "warning: train.quorum.dynamic.loss_floor has no effect while steps wait for retries. Remove it, or set "
             "train.wait_for_retries: false."
         )

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import Warn, WarningText, make_declared_row
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.engine.core.messages import AGGREGATOR, WORKER, Json, Late, Model
 from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
@@ -263,6 +264,7 @@ def _load_inputs(spec: Spec) -> Mapping[str, Path | Tensors]:
     if spec.sparse is not None and spec.sparse.drop:
         warn_about_difference(
             checkpoint.run,
+            Warn.AS_WRITTEN,
             "sparse.until is a fraction of both runs together, so the sparsity masks may start changing again",
         )
     return pack_final_state(checkpoint, _build_settings(parse_stored(checkpoint.spec)), _build_settings(spec))
@@ -273,7 +275,7 @@ def _get_checkpoints(strategy: Strategy) -> Mapping[str, Model]:
     return strategy.checkpoints
 
 
-def _get_warnings(strategy: Strategy) -> Sequence[str]:
+def _get_warnings(strategy: Strategy) -> Sequence[WarningText]:
     assert isinstance(strategy, SyncTraining)
     return strategy.state.exchange.warnings
 
@@ -281,7 +283,7 @@ def _get_warnings(strategy: Strategy) -> Sequence[str]:
 def _summarize_exchange(train: Train, strategy: SyncTraining) -> Pairs:
     """Summarize a collective exchange, and its latest warnings."""
     exchange = strategy.state.exchange
-    warnings = [("warning", warning) for warning in exchange.warnings[-SHOWN_WARNINGS:]]
+    warnings = [make_declared_row(warning) for warning in exchange.warnings[-SHOWN_WARNINGS:]]
     if exchange.path != "collective":
         return warnings
     members = exchange.members.hosts

@@ -62,3 +62,20 @@ class Warn(StrEnum):
     def text(self, message: str) -> WarningText:
         """Return a message that another part of Ripieno shows later."""
         return WarningText(message)
+
+
+def emit_declared(text: WarningText) -> None:
+    """Log a message that a verb has kept, as the event `training_warning`."""
+    import structlog
+
+    structlog.get_logger().warning("training_warning", message=text)
+
+
+def log_declared(text: WarningText) -> None:
+    """Log a message that has been passed on, with `logging`."""
+    logging.getLogger("ripieno").warning("warning: %s", text, stacklevel=2)
+
+
+def make_declared_row(text: WarningText) -> tuple[str, str]:
+    """Return a summary's row for a message that a verb has kept."""
+    return "warning", text

@@ -45,8 +45,9 @@ def iterate_leaf_records(document: Mapping[str, Any], file: Path) -> Iterator[di
         shared = {"users": user, **({"hierarchies": groups[number]} if groups else {})}
         yield from ({**shared, "x": x, "y": y} for x, y in zip(own["x"], own["y"], strict=True))
     if empty := [user for user in users if not data[user]["x"]]:
-        message = "warning: %s: %d of its users, such as %r, have no samples and are skipped."
-        Warn.UNUSED.log(message, file, len(empty), empty[0])
+        Warn.UNUSED.log(
+            "warning: %s: %d of its users, such as %r, have no samples and are skipped.", file, len(empty), empty[0]
+        )
 
 
 def narrow_floats(kind: Any) -> Any:

@@ -115,8 +115,9 @@ def convert_checkpoint(module: nn.Module, layout: Layout, source: Source) -> Sou
         unused = sorted(name for name in report["unexpected_keys"] if not STALE_BUFFER.fullmatch(name))
         if not report["missing_keys"] and not any(re.search(r"\.\d+\.", name) for name in unused):  # further layers
             if unused:
-                message = "warning: the model does not use %d tensors of %s, such as %s."
-                Warn.AS_WRITTEN.log(message, len(unused), source.name, unused[0])
+                Warn.AS_WRITTEN.log(
+                    "warning: the model does not use %d tensors of %s, such as %s.", len(unused), source.name, unused[0]
+                )
             return InMemory(source.name, loaded.state_dict())
     return source
 

@@ -13,6 +13,7 @@ from threading import Event as ThreadEvent
 
 import structlog
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.launchers import NODE_ANSWER_S, Launcher, Member, is_self_inflicted
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.text_sanitizing import MAX_MESSAGE_CHARS, MAX_REASON_CHARS, redact, sanitize_text
@@ -625,7 +626,9 @@ class RemotePool:
 
         Partial outputs of that work, and of the `hung` work item, are deleted so that another worker can write them.
         """
-        emit = log.warning if cause is not Cause.PREEMPTED else log.debug if reason == FINISHED else log.info
+        emit: Callable[..., object] = Warn.RECOVERED.emit
+        if cause is Cause.PREEMPTED:
+            emit = log.debug if reason == FINISHED else log.info
         emit("worker_left", worker=worker, cause=cause.value, reason=sanitize_text(reason, MAX_REASON_CHARS))
         peer = self._peers.pop(worker)
         self._members.discard(worker)

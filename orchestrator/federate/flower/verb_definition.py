@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import Warn, WarningText
 from ripieno.orchestrator.engine.core.messages import AGGREGATOR, FLOWER_CLIENT, WORKER, Json
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.federate.flower.spec_validation import (
@@ -43,7 +44,7 @@ from ripieno.trainers.tasks.flower.project_file import read_project
 
 SCALING = 0.8  # clients are independent, but each round waits for its last one and for the server
 
-UNSAVED_STATE = (
+UNSAVED_STATE = Warn.SLOWER.text(
     "the state of a Flower ServerApp cannot be saved. A resume repeats its finished rounds, and fails unless they give "
     "the same weights"
 )
@@ -93,21 +94,25 @@ def _resolve(spec: Spec) -> Spec:
     return spec.model_copy(update={"flower": flower.model_copy(update={"clients": clients})})
 
 
-def _list_notices(spec: Spec) -> Iterator[str]:
+def _list_notices(spec: Spec) -> Iterator[WarningText]:
     flower = _get_section(spec)
     yield UNSAVED_STATE
     with suppress(FlowerAppInvalid):  # the worker reports it
         project = read_project(Path(flower.project))
         options = read_options(project)
         if SUPERNODES not in options and flower.clients in (None, DEFAULT_CLIENTS):
-            yield f"pyproject.toml has no {SUPERNODES}. Set flower.clients for more than {DEFAULT_CLIENTS} clients"
+            yield Warn.AS_WRITTEN.text(
+                f"pyproject.toml has no {SUPERNODES}. Set flower.clients for more than {DEFAULT_CLIENTS} clients"
+            )
         used = (SUPERNODES, CLIENT_CPUS, CLIENT_GPUS)
         if unused := ", ".join(key for key, value in options.items() if key not in used and value):
-            yield f"flower.workers and resources.per_worker replace the federation's options {unused}"
+            yield Warn.UNUSED.text(f"flower.workers and resources.per_worker replace the federation's options {unused}")
         each = spec.resources.per_worker
         for key, reserved, asked in zip(used[1:], (each.cpu, each.gpu), read_client_resources(project), strict=True):
             if key in options and reserved < asked:
-                yield f"{key} is {asked:g}, but this machine or the spec gives each client {reserved:g}"
+                yield Warn.SLOWER.text(
+                    f"{key} is {asked:g}, but this machine or the spec gives each client {reserved:g}"
+                )
 
 
 def _write_results(finished: FinishedRun) -> Results:

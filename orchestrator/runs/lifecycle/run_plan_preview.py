@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ripieno._shared.machine_size import measure_machine
+from ripieno._shared.warning_kinds import make_declared_row
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.runtime_environment import build_search_path
 from ripieno.cluster.shared_memory import SharedFolder
@@ -78,7 +79,7 @@ def _make_plan(spec: Spec, address: str | None, cluster: Prestart | None) -> Pla
         rows=[
             *rows,
             *verb.describe(spec),
-            *(("warning", notice) for notice in verb.notices(spec)),
+            *(make_declared_row(notice) for notice in verb.notices(spec)),
             *_describe_frozen(spec),
             *_describe_stages(spec),
         ],

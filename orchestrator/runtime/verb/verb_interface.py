@@ -7,6 +7,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ripieno._shared.warning_kinds import WarningText
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.engine.core.messages import Json, Model
 from ripieno.orchestrator.runtime.result_files.final_results_payload import ChildSource
@@ -47,11 +48,11 @@ def _no_children(spec: Spec, strategy: Strategy) -> None:
     return None
 
 
-def _no_warnings(strategy: Strategy) -> Sequence[str]:
+def _no_warnings(strategy: Strategy) -> Sequence[WarningText]:
     return ()
 
 
-def _no_notices(spec: Spec) -> Iterable[str]:
+def _no_notices(spec: Spec) -> Iterable[WarningText]:
     return ()
 
 
@@ -131,11 +132,11 @@ class Verb:
     checkpoints: Callable[[Strategy], Mapping[str, Model]] = _no_checkpoints
     detects_stragglers: bool = False
     resolved: Callable[[Spec], Spec] = _unchanged
-    warnings: Callable[[Strategy], Sequence[str]] = _no_warnings
+    warnings: Callable[[Strategy], Sequence[WarningText]] = _no_warnings
     children: Callable[[Spec, Strategy], ChildSource | None] = _no_children
     result_modules: Sequence[str] = ()
     _: KW_ONLY
-    notices: Callable[[Spec], Iterable[str]] = _no_notices
+    notices: Callable[[Spec], Iterable[WarningText]] = _no_notices
     describe_method: Callable[[Spec, Outcome], str] = _no_method
     processes: Callable[[Spec], Processes] = describe_processes
     profile: Callable[[Spec], RunProfile] = build_task_profile

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec import Struct, field
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import Warn, WarningText
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
 from ripieno.orchestrator.engine.core.messages import (
     ADDRESS,
@@ -70,7 +71,7 @@ class CommandState(Struct):
     ended: list[tuple[Failure, int]] = []  # unsuccessful ends of this start with their exit codes, in arrival order
     succeeded: int = 0  # nodes of this start
     exit_code: int | None = None  # once the run has ended
-    warnings: list[str] = []
+    warnings: list[WarningText] = []
     ranks: Ranks = field(default_factory=Ranks)
     first_id: int = 0  # of this start's work
     shared: dict[str, Json] = {}  # the parameters of this start
@@ -282,7 +283,7 @@ class GangRestarts(Strategy):
         self._announce_restart(f"{failure.message}; retry {state.failures} of {self._retries}")
 
     def _announce_restart(self, reason: str) -> None:
-        self.state.warnings = [f"restart {self.state.starts} of the command: {reason}"]
+        self.state.warnings = [Warn.RECOVERED.text(f"restart {self.state.starts} of the command: {reason}")]
 
     def _make_work(self, kind: str, worker: str, params: Mapping[str, Json]) -> Work:
         self.state.next_id += 1

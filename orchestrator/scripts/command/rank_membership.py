@@ -13,7 +13,7 @@ from msgspec import Struct, field
 from msgspec.structs import asdict
 
 from ripieno._shared import behaviors
-from ripieno._shared.warning_kinds import Warn
+from ripieno._shared.warning_kinds import Warn, WarningText
 from ripieno.orchestrator.engine.core.messages import (
     JOIN,
     LEASE,
@@ -306,7 +306,9 @@ class RankMembership:
             ranks.first_seen_s = now_s
             awaits_first = False
         elif not (awaits_first := now_s - ranks.first_seen_s < self._patience_s) and not self.is_complete:
-            ranks.exchange.warn(f"training continues without {FIRST}, so what the script does only there is left out")
+            ranks.exchange.warn(
+                WarningText(f"training continues without {FIRST}, so what the script does only there is left out")
+            )
         if members.waiting or awaits_first:
             ranks.pause = ranks.admissions + 1
         if (

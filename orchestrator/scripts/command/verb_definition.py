@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import NoReturn
 
+from ripieno._shared.warning_kinds import WarningText
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
 from ripieno.orchestrator.engine.storage.run_folder import locate_command_checkpoints
@@ -77,7 +78,7 @@ def _describe_job_size(spec: Spec) -> str:
     return f"adds {size} to {command.ray.joins}" if command.ray.joins else f"starts on {size}"
 
 
-def _list_warnings(strategy: Strategy) -> Sequence[str]:
+def _list_warnings(strategy: Strategy) -> Sequence[WarningText]:
     return [*strategy.state.warnings, *strategy.state.ranks.exchange.warnings]
 
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from threading import Condition, Thread
 from time import monotonic
 
 from ripieno._shared.ballots import Position
+from ripieno._shared.warning_kinds import WarningText, log_declared
 from ripieno.orchestrator.errors import LoopError
 
 CHECK_S = 0.5
@@ -84,11 +84,11 @@ class RankState:
             self.error = self.error or error
             self.changed.notify_all()
 
-    def warn(self, message: str) -> None:
+    def warn(self, message: WarningText) -> None:
         """Log a warning once."""
         if message not in self._warned:
             self._warned.add(message)
-            logging.getLogger("ripieno").warning("warning: %s", message)
+            log_declared(message)
 
     def start_thread(self, target: Callable[[], None]) -> None:
         """Run a function that uses a `Group` in a thread, which is abandoned if the group fails."""

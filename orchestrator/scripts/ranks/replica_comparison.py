@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from ripieno._shared.ballots import Checksum, Position
+from ripieno._shared.warning_kinds import WarningText
 from ripieno.orchestrator.scripts.ranks.rank_state import RankState, format_ranks
 from ripieno.trainers.gradient_exchange.rendezvous import describe_machine
 from ripieno.trainers.tensors.checksums import sum_bits
@@ -83,13 +84,17 @@ class ReplicaComparison:
         """What no gradient updates may differ between ranks, as under DDP."""
         if own.frozen != other.frozen:
             self._state.warn(
-                "a frozen parameter differs between ranks, so a replacement gets a peer's value; if it is a moving "
-                "average, update it on all ranks, after `optimizer.step()`"
+                WarningText(
+                    "a frozen parameter differs between ranks, so a replacement gets a peer's value; if it is a moving "
+                    "average, update it on all ranks, after `optimizer.step()`"
+                )
             )
         if own.other_modules != other.other_modules:
             self._state.warn(
-                "a registered module, such as a moving average, differs between ranks, so a replacement may get "
-                "a wrong copy; update it on all ranks"
+                WarningText(
+                    "a registered module, such as a moving average, differs between ranks, so a replacement may get "
+                    "a wrong copy; update it on all ranks"
+                )
             )
 
     def _explain(self, own: Checksum, other: Checksum, where: str) -> str:

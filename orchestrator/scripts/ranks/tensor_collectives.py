@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from ripieno._shared.warning_kinds import WarningText
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.launch.replacements import is_replacement
 from ripieno.orchestrator.scripts.ranks.rank_state import RankState, format_ranks
@@ -80,8 +81,10 @@ class TensorCollectives:
             return tensor
         if is_source and state.is_joining and encode_tensor(tensor) != encode_tensor(data):
             state.warn(
-                f"rank {state.rank} broadcasts another value than the process that it replaces. A tensor gets the "
-                "earlier value; to restore an object, keep it in a dict that you pass to BackupWorkers"
+                WarningText(
+                    f"rank {state.rank} broadcasts another value than the process that it replaces. A tensor gets the "
+                    "earlier value; to restore an object, keep it in a dict that you pass to BackupWorkers"
+                )
             )
         return data.view(tensor.dtype).view(tensor.shape)
 
@@ -147,8 +150,10 @@ class TensorCollectives:
         guard.check(name, absent)
         if absent and state.rank == present[0] and not (state.is_joining or guard.allows_copies):
             state.warn(
-                f"{name} repeats other ranks' values for the absent {format_ranks(absent)}, so a metric over "
-                "sharded data covers only part of it. Evaluate with `model.map_batches`"
+                WarningText(
+                    f"{name} repeats other ranks' values for the absent {format_ranks(absent)}, so a metric over "
+                    "sharded data covers only part of it. Evaluate with `model.map_batches`"
+                )
             )
         return [present[rank % len(present)] if rank in absent else rank for rank in range(state.world_size)]
 

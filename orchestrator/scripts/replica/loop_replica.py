@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from ripieno._shared.ballots import OVERLAP_BYTES, Part, Wish
-from ripieno._shared.warning_kinds import Warn
+from ripieno._shared.warning_kinds import Warn, WarningText
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.introspection.epoch_position import EpochPosition
@@ -497,8 +497,11 @@ class LoopReplica(BackwardHooks):
         others = (item for item in objects if not isinstance(item, ModuleState))
         for name in self._copies.find_if_due(self.tensors.module, others):
             self.state.warn(
-                f"`{name}` is a copy of the model that changes, but it is not registered, so a new rank would start "
-                "it again. Pass it to `model.register`, or make it part of the state that your framework saves"
+                WarningText(
+                    f"`{name}` is a copy of the model that changes, but it is not registered, so a new rank would "
+                    "start it again. Pass it to `model.register`, or make it part of the state that your framework "
+                    "saves"
+                )
             )
 
     def _rehearse_copy(self) -> None:

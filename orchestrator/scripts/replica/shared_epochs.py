@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import DataLoader
 
+from ripieno._shared.warning_kinds import WarningText
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.checkpointing.autosave import Autosave, find_autosave
 from ripieno.orchestrator.scripts.loading.batch_loading import BatchLoader, Shards, has_own_iteration
@@ -156,8 +157,10 @@ class SharedEpochs:
         dealer, state = self._replica.dealer, self._replica.state
         if (share := dealer.shortfall / dealer.blocks.per_epoch) >= 0.01 and state.rank == dealer.ranks[0]:
             state.warn(
-                f"an epoch of {len(self._loader):,} iterations has left out {share:.0%} of the batches, because ranks "
-                "were skipped or absent; train for longer to use as much data as DDP"
+                WarningText(
+                    f"an epoch of {len(self._loader):,} iterations has left out {share:.0%} of the batches, because "
+                    "ranks were skipped or absent; train for longer to use as much data as DDP"
+                )
             )
 
     def _report_surplus(self) -> None:
@@ -165,8 +168,10 @@ class SharedEpochs:
         state = self._replica.state
         if state.rank == min(map(int, dealer.in_time), default=dealer.ranks[0]) and not dealer.has_warned:
             state.warn(
-                f"the loop at {find_line()} goes on past its {len(self._loader):,} iterations, to train on the "
-                "batches of skipped or absent ranks. If it computes with `len(loader)`, pass whole_epochs=False"
+                WarningText(
+                    f"the loop at {find_line()} goes on past its {len(self._loader):,} iterations, to train on the "
+                    "batches of skipped or absent ranks. If it computes with `len(loader)`, pass whole_epochs=False"
+                )
             )
         dealer.has_warned = True
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from ripieno._shared.warning_kinds import WarningText
 from ripieno.orchestrator.engine.spaces.search_space import Choice
 from ripieno.orchestrator.engine.spaces.space_discretization import (
     count_combinations,
@@ -139,7 +140,7 @@ def _check_flower_row(spec: Spec, context: Context) -> Iterator[Violation]:
         yield reject(keys, f"has flower, but {error}.")
 
 
-def list_federated_notices(spec: Spec) -> list[str]:
+def list_federated_notices(spec: Spec) -> list[WarningText]:
     """Return the warnings about a Flower project's server, for any search."""
     if spec.federate is None or not spec.federate.own_training:
         return []

@@ -8,6 +8,7 @@ from typing import Any
 from msgspec import Struct, field
 
 from ripieno._shared.pass_sizes import PASS_SIZES
+from ripieno._shared.warning_kinds import WarningText
 from ripieno.orchestrator.engine.core.messages import LEASE, NONE, Ref, Result, make_resident_ref
 from ripieno.orchestrator.train.strategy.step_times import StepTimes
 
@@ -174,7 +175,7 @@ class Exchange(StepTimes, Struct, rename={"requested": "asked"}):
     quorum_met_s: float = 0.0
     backward_s: list[float] = []  # backward time of this step's counted workers after they reported
     stalled: list[str] = []  # members that get no more work in this step of a fixed global batch
-    warnings: list[str] = []
+    warnings: list[WarningText] = []
     lease: Lease = field(default_factory=Lease)
 
     @property
@@ -187,7 +188,7 @@ class Exchange(StepTimes, Struct, rename={"requested": "asked"}):
         """True if the replicas have all steps of the log, and none is being loaded."""
         return self.applied == len(self.log) and not self.distributing
 
-    def warn(self, message: str) -> None:
+    def warn(self, message: WarningText) -> None:
         if message not in self.warnings[-1:]:
             self.warnings[:] = [*self.warnings, message][-WARNINGS:]
 

@@ -13,6 +13,7 @@ from typing import NamedTuple, TypeVar
 from msgspec import Struct, convert
 from msgspec.structs import asdict
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import NONE, Ref
 from ripieno.orchestrator.runtime.strategy.batch_assignment import CLOSE, Span
 from ripieno.orchestrator.runtime.strategy.learning_rate_scaling import has_percentages
@@ -29,12 +30,12 @@ class CarriedState(NamedTuple):
     Attributes:
         numbers: Become metrics of "init".
         values: References of the finished run, which become outputs of "init".
-        warnings: Reasons why the result will differ from one uninterrupted run.
+        warnings: The ways in which the new settings depart from the earlier run, each with its kind.
     """
 
     numbers: dict[str, float]
     values: dict[str, Ref]
-    warnings: list[str]
+    warnings: list[tuple[Warn, str]]
 
 
 def export_state(state: State, before: SyncTrainingSettings, now: SyncTrainingSettings) -> CarriedState:
@@ -63,14 +64,20 @@ def export_state(state: State, before: SyncTrainingSettings, now: SyncTrainingSe
         scalars |= {"evaluated_step": state.newest.step} if state.newest.weights == state.current else {}
     elif state.average and (now.ema or now.lawa):
         warnings.append(
-            "train.average uses a different method than the earlier run, so the weight average starts again"
+            (
+                Warn.UNUSED,
+                "train.average uses a different method than the earlier run, so the weight average starts again",
+            )
         )
     _export_best(carried, state, before, now)
     _export_plateau(carried, state, before, now)
     if has_percentages(now.learning_rate.schedule):
         warnings.append(
-            "the percentages in train.learning_rate_schedule now refer to both runs together, so the learning rate may "
-            "jump. To continue the same schedule, write step counts instead of percentages"
+            (
+                Warn.AS_WRITTEN,
+                "the percentages in train.learning_rate_schedule now refer to both runs together, so the learning "
+                "rate may jump. To continue the same schedule, write step counts instead of percentages",
+            )
         )
     return carried
 
@@ -81,8 +88,11 @@ def _export_best(carried: CarriedState, state: State, before: SyncTrainingSettin
     if before.best != now.best:
         carried.numbers.pop("evaluated_step", None)  # so that the current weights compete too
         carried.warnings.append(
-            f"the earlier run did not track its best weights by the same criterion ({now.best[0]}), so they are "
-            "chosen only from this run"
+            (
+                Warn.UNUSED,
+                f"the earlier run did not track its best weights by the same criterion ({now.best[0]}), so they are "
+                "chosen only from this run",
+            )
         )
     elif state.best.weights:
         carried.numbers.update(_flatten("best", state.best), best_epoch=state.best_version.epoch)
@@ -92,7 +102,10 @@ def _export_best(carried: CarriedState, state: State, before: SyncTrainingSettin
             carried.values["best"] = state.best.weights
         if now.stopping is not None and carried.numbers["best.waited"] >= now.stopping.patience:
             carried.warnings.append(
-                "the earlier run ended by early stopping; raise train.early_stopping.patience to train further"
+                (
+                    Warn.UNUSED,
+                    "the earlier run ended by early stopping; raise train.early_stopping.patience to train further",
+                )
             )
 
 
@@ -106,8 +119,11 @@ def _export_plateau(
             carried.numbers["plateau_metric"] = state.newest.metrics.get(f"validation_{new.metric}", nan)
     elif state.plateau.lowered:
         carried.warnings.append(
-            "train.learning_rate_plateau is now off or uses another metric, so the earlier run's learning rate "
-            "reductions no longer apply"
+            (
+                Warn.UNUSED,
+                "train.learning_rate_plateau is now off or uses another metric, so the earlier run's learning rate "
+                "reductions no longer apply",
+            )
         )
 
 

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
+from ripieno._shared.warning_kinds import WarningText
 from ripieno.trainers.errors import FlowerAppInvalid
 from ripieno.trainers.tasks.client_place import get_client_place
 from ripieno.trainers.tasks.dataset_splits import Split
@@ -126,7 +127,9 @@ class FlowerTask(Task):
         result = node.evaluate(read_arrays(model), config, client.round)
         state = node.export_state()
         if state is not None and not torch.equal(state, client.previous_state.get(STATE, state[:0]).cpu()):
-            self._warn_once("the Flower app changes Context.state in evaluate, but only changes in fit are kept.")
+            self._warn_once(
+                WarningText("the Flower app changes Context.state in evaluate, but only changes in fit are kept.")
+            )
         return result
 
     def _enter_node(self) -> tuple[FederatedClient, FlowerNode]:
