@@ -1,8 +1,8 @@
 # One image for the controller, Ray nodes and the MLflow server. Build from the repository's root (Docker 23 or later):
 #
-#   docker build -f deploy/Dockerfile -t ripieno:0.6.0 .
-#   docker build -f deploy/Dockerfile -t ripieno:0.6.0 --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu130 .
-#   docker run --rm --init --shm-size=2g ripieno:0.6.0 run examples/fashion_mnist/train.yaml
+#   docker build -f deploy/Dockerfile -t ripieno:0.7.0 .
+#   docker build -f deploy/Dockerfile -t ripieno:0.7.0 --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu130 .
+#   docker run --rm --init --shm-size=2g ripieno:0.7.0 run examples/fashion_mnist/train.yaml
 FROM python:3.11.15-slim-bookworm
 
 # KubeRay's probes use wget. It is not pinned, because Debian keeps only the newest version.

@@ -6,7 +6,7 @@
 name: ripieno
 
 x-ripieno: &ripieno
-  image: ripieno:0.6.0
+  image: ripieno:0.7.0
   init: true
   restart: unless-stopped
   shm_size: 2g             # weights and gradients pass through /dev/shm; raise this for large models

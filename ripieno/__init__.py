@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from ripieno.trainers import Each, Split, Step, Task, Total, Weighted
     from ripieno.trainers.tasks.federated_client import FederatedClient, get_federated_client
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 if sys.platform == "win32":
     _problem = "Ripieno does not run on Windows. Use Linux, WSL 2, or the container that deploy/Dockerfile builds."

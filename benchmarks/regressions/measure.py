@@ -14,7 +14,7 @@ from typing import Any
 from benchmarks.harness import Report, describe_range
 
 ROOT = Path(__file__).parents[2]
-RELEASE = "9305624b"
+RELEASE = "1050d042"
 PROGRAMS = ("balance", "train", "federate", "search")
 TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2")
 TURNS = 3

@@ -20,7 +20,7 @@ spec:
       securityContext: &pod {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: submitter
-          image: ripieno:0.6.0
+          image: ripieno:0.7.0
           securityContext: &container {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
   rayClusterSpec:
     rayVersion: 2.60.0
@@ -32,7 +32,7 @@ spec:
           securityContext: *pod
           containers:
             - name: ray-head
-              image: ripieno:0.6.0
+              image: ripieno:0.7.0
               securityContext: *container
               env:
                 - {name: RAY_JOB_STOP_WAIT_TIME_S, value: "30"}    # time to save the run when the job is stopped
@@ -59,7 +59,7 @@ spec:
             securityContext: *pod
             containers:
               - name: ray-worker
-                image: ripieno:0.6.0
+                image: ripieno:0.7.0
                 securityContext: *container
                 env:
                   - {name: KUBERNETES_NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}

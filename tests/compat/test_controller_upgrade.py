@@ -18,7 +18,7 @@ from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.usage_and_quotas import LOST, sum_usage_h
 from ripieno.orchestrator.runs.client.controller_client import Client
 from tests.compat.release_installation import make_environment
-from tests.compat.stored_releases import FIFTH, FOURTH, SECOND, SEVENTH, SIXTH, THIRD
+from tests.compat.stored_releases import EIGHTH, FIFTH, FOURTH, SECOND, SEVENTH, SIXTH, THIRD
 from tests.support.ports import free_port
 from tests.support.postgresql import Server, find_programs
 from tests.support.remote_worker import wait_until
@@ -52,7 +52,7 @@ class Held(Task):
 """
 
 
-@pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH])
+@pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH])
 def test_a_recorded_queue_keeps_its_runs_and_their_usage(unpack, commit):
     queue = Queue(unpack(commit, state="queue"))
     entries = queue.list_all()
@@ -63,7 +63,7 @@ def test_a_recorded_queue_keeps_its_runs_and_their_usage(unpack, commit):
     assert 3600 * (sum(usage_h.values()) - lost_h) == pytest.approx(served_s)
     assert 3600 * lost_h == pytest.approx(sum(entry.ledger.lost for entry in entries))
     assert served_s > 0
-    assert (lost_h > 0) == (commit == SEVENTH)
+    assert (lost_h > 0) == (commit in (SEVENTH, EIGHTH))
 
 
 @pytest.mark.soak

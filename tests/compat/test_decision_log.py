@@ -9,7 +9,7 @@ import pytest
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.scheduling_log import DecisionLog
 from tests.compat.public_surface import invoke
-from tests.compat.stored_releases import FIFTH, SEVENTH, SIXTH
+from tests.compat.stored_releases import EIGHTH, FIFTH, SEVENTH, SIXTH
 
 
 def count_decisions(state):
@@ -24,7 +24,7 @@ def replay_decisions(state, *options):
 
 
 @pytest.mark.parametrize("name", ["queue", "gpu-queue"])
-@pytest.mark.parametrize("release", [FIFTH, SIXTH, SEVENTH])
+@pytest.mark.parametrize("release", [FIFTH, SIXTH, SEVENTH, EIGHTH])
 def test_every_stored_decision_is_made_again(unpack, release, name):
     state = unpack(release, state=name)
     stored = count_decisions(state)
@@ -33,7 +33,7 @@ def test_every_stored_decision_is_made_again(unpack, release, name):
 
 
 @pytest.mark.parametrize("policy", ["goodput", "fifo"])
-@pytest.mark.parametrize("release", [FIFTH, SIXTH, SEVENTH])
+@pytest.mark.parametrize("release", [FIFTH, SIXTH, SEVENTH, EIGHTH])
 def test_another_policy_decides_some_of_them_differently(unpack, release, policy):
     state = unpack(release, state="gpu-queue")
     stored = count_decisions(state)

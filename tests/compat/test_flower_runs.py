@@ -7,13 +7,13 @@ import torch
 from safetensors.torch import load_file
 
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume
-from tests.compat.stored_releases import FIFTH, SEVENTH, SIXTH, read_json
+from tests.compat.stored_releases import EIGHTH, FIFTH, SEVENTH, SIXTH, read_json
 from tests.compat.test_runs_replay_and_resume import check_replay, has_exact_hashes
 from tests.support.digits_runs import open_inline_pool
 
 
 @pytest.mark.parametrize(("name", "status"), [("app", "done"), ("app-stopped", "interrupted")])
-@pytest.mark.parametrize("release", [FIFTH, SIXTH, SEVENTH])
+@pytest.mark.parametrize("release", [FIFTH, SIXTH, SEVENTH, EIGHTH])
 def test_a_stored_run_shows_and_makes_the_same_decisions(unpack, release, name, status):
     folder = unpack(release, name, state="flower") / name
     assert read_json("show", name, "--state", "flower")[0]["status"] == status
@@ -22,7 +22,7 @@ def test_a_stored_run_shows_and_makes_the_same_decisions(unpack, release, name, 
 
 @pytest.mark.soak
 @pytest.mark.skipif(find_spec("flwr") is None, reason="needs Flower")
-@pytest.mark.parametrize("release", [FIFTH, SIXTH, SEVENTH])
+@pytest.mark.parametrize("release", [FIFTH, SIXTH, SEVENTH, EIGHTH])
 def test_a_stopped_run_resumes_with_its_clients_state_and_random_numbers(unpack, release, monkeypatch):
     monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "0")
     state = unpack(release, state="flower")
@@ -37,7 +37,7 @@ def test_a_stopped_run_resumes_with_its_clients_state_and_random_numbers(unpack,
 
 
 @pytest.mark.parametrize(("name", "status"), [("project", "done"), ("project-stopped", "interrupted")])
-@pytest.mark.parametrize("release", [SIXTH, SEVENTH])
+@pytest.mark.parametrize("release", [SIXTH, SEVENTH, EIGHTH])
 def test_a_stored_project_shows_and_makes_the_same_decisions(unpack, release, name, status):
     state = unpack(release, state="flower-project") / "runs"
     assert read_json("show", name, "--state", str(state))[0]["status"] == status
@@ -46,7 +46,7 @@ def test_a_stored_project_shows_and_makes_the_same_decisions(unpack, release, na
 
 @pytest.mark.soak
 @pytest.mark.skipif(find_spec("flwr") is None, reason="needs Flower")
-@pytest.mark.parametrize("release", [SIXTH, SEVENTH])
+@pytest.mark.parametrize("release", [SIXTH, SEVENTH, EIGHTH])
 def test_a_stopped_project_ends_with_the_weights_of_an_uninterrupted_one(unpack, release, monkeypatch):
     monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "0")
     folder = unpack(release, state="flower-project")

@@ -23,7 +23,9 @@ from tests.project.test_manual_commands import LONG, SHORT, list_commands, run_c
 from tests.support.ray_environment import make_ray_home
 from tests.support.soak_marks import soak_only
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", ALL)]
+RECORDED = [release for release in ALL if (RELEASES / release / "programs.tar.xz").exists()]
+
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", RECORDED)]
 
 TESTS = Path(__file__).parents[1]
 QUICK_S = 6.0  # the recorded seconds of the programs that always run, for each release

@@ -36,6 +36,7 @@ RESPELLED = {
     ("583ace83", "ripieno:Spec"): ["behavior"],
     ("690679b0", "ripieno:Spec"): ["behavior"],
     ("9305624b", "ripieno:Spec"): ["behavior"],
+    ("1050d042", "ripieno:Spec"): ["behavior"],
 }
 """Signatures that cannot be spelled as both releases had them; `test_a_program_of_the_first_release_runs` has calls."""
 

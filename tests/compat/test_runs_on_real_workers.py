@@ -16,13 +16,13 @@ from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.runs.client.controller_client import Client
 from ripieno.orchestrator.runs.replay.stored_run_reader import Resubmission, read_run
 from ripieno.orchestrator.runs.state_machine_factory import build_core
-from tests.compat.stored_releases import FIFTH, FOURTH, SEVENTH, SIXTH, list_interrupted
+from tests.compat.stored_releases import EIGHTH, FIFTH, FOURTH, SEVENTH, SIXTH, list_interrupted
 from tests.compat.test_runs_replay_and_resume import BEHAVIORS, check_replay, has_exact_hashes
 from tests.support.forked_command import Command, start_command
 from tests.support.remote_worker import wait_until
 
 PATIENCE_S = 250.0
-RELEASES = (FOURTH, FIFTH, SIXTH, SEVENTH)
+RELEASES = (FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH)
 LEASED = ("ray-leased", "ray-fixed-batch", "ray-sharded", "ray-script")
 
 

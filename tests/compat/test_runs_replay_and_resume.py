@@ -27,6 +27,7 @@ from ripieno.trainers import make_deterministic
 from tests.compat.public_surface import invoke
 from tests.compat.stored_releases import (
     ALL,
+    EIGHTH,
     FIFTH,
     FOURTH,
     RELEASES,
@@ -45,7 +46,7 @@ from tests.search.test_search_on_another_machine import change_samplers
 from tests.support.fork_server import get_fork_server
 from tests.support.trial_tables import read_trials
 
-BEHAVIORS = {SECOND: 1, THIRD: 2, FOURTH: 3, FIFTH: 4, SIXTH: 5, SEVENTH: 6}
+BEHAVIORS = {SECOND: 1, THIRD: 2, FOURTH: 3, FIFTH: 4, SIXTH: 5, SEVENTH: 6, EIGHTH: 7}
 FINISHED = [(release, name) for release in BEHAVIORS for name in list_runs(release, finished=True)]
 INTERRUPTED = [
     pytest.param(release, *case.values, marks=case.marks) for release in BEHAVIORS for case in list_interrupted(release)

@@ -9,7 +9,7 @@ import ripieno
 from ripieno import tune
 from ripieno.orchestrator.runs.replay.weight_verification import replay
 from tests.compat.compat_tune import RATES, STEPS
-from tests.compat.stored_releases import FIFTH, SEVENTH, SIXTH
+from tests.compat.stored_releases import EIGHTH, FIFTH, SEVENTH, SIXTH
 from tests.support.forked_command import Command
 
 pytestmark = pytest.mark.slow
@@ -33,12 +33,12 @@ def finish(folder):
     tune.Tuner.restore(folder).fit()
 
 
-@pytest.mark.parametrize("release", [FIFTH, SIXTH, SEVENTH])
+@pytest.mark.parametrize("release", [FIFTH, SIXTH, SEVENTH, EIGHTH])
 def test_a_finished_experiment_gives_its_results_and_replays(unpack, release):
     check_results(unpack(release, "grid", state="tune") / "grid")
 
 
-@pytest.mark.parametrize("release", [FIFTH, SIXTH, SEVENTH])
+@pytest.mark.parametrize("release", [FIFTH, SIXTH, SEVENTH, EIGHTH])
 def test_a_killed_experiment_is_finished(unpack, release, project):
     folder = unpack(release, "grid-killed", state="tune") / "grid-killed"
     with Command(f"{__name__}:finish", str(folder), output=project / "output", folder=project) as process:
