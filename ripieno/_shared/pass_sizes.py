@@ -12,10 +12,16 @@ from typing import TypeAlias
 PASS_SIZES = "pass_sizes"
 TRAINING, EVALUATION = "training", "evaluation"
 
+COMPARED = {TRAINING: "training_compared", EVALUATION: "evaluation_compared"}
+"""Further entries, of value 1: a comparison decides whether passes of that size are allowed, and how they are weighted.
+
+A result has one only if its size alone would not repeat it.
+"""
+
 PassSizes: TypeAlias = Mapping[str, int]
 """The samples per pass, by `TRAINING` and `EVALUATION`. A missing entry leaves the size to the spec."""
 
-METRICS = {kind: f"ripieno.{PASS_SIZES}.{kind}" for kind in (TRAINING, EVALUATION)}
+METRICS = {kind: f"ripieno.{PASS_SIZES}.{kind}" for kind in (TRAINING, EVALUATION, *COMPARED.values())}
 
 
 def encode_pass_sizes(sizes: PassSizes) -> dict[str, float]:

@@ -33,6 +33,19 @@ class Tight(Task):
         return TensorDataset(inputs, inputs[:, :3].argmax(1))
 
 
+CLASS_WEIGHTS = torch.tensor([1.0, 7.0, 30.0])
+
+
+class ClassWeights(Tight):
+    """Its loss divides by the sum of a batch's class weights."""
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        return self.compute(model(batch[0]), batch[1])
+
+    def compute(self, scores: Tensor, targets: Tensor) -> Tensor:
+        return nn.functional.cross_entropy(scores, targets, weight=CLASS_WEIGHTS)
+
+
 class _Network(nn.Module):
     def __init__(self, width: int, dropout: float, norm: bool) -> None:
         super().__init__()

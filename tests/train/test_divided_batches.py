@@ -9,6 +9,7 @@ from ripieno.orchestrator.engine.core.messages import Cause
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.train.strategy.lease_messages import decode_report
+from tests.support.digits_runs import open_inline_pool
 from tests.support.tight_tasks import HOLDS, WHEN
 from tests.train.test_collective_processes import StopAfterRounds, Watcher, Workers, require_replay
 
@@ -18,10 +19,10 @@ TRAIN = {"workers": 2, "exchange": "collective", "quorum": "full", "batch_size":
 WIDE = {"width": 800}  # enough parameters for the exchange to overlap with backward
 
 
-def make_spec(state, resources=None, **train):
+def make_spec(state, resources=None, task="Tight", **train):
     train = {**TRAIN, "optimizer": {"name": "sgd", "lr": 0.01}, **train}
     train["min_workers"] = train["workers"]
-    common = {"task": "tests.support.tight_tasks:Tight", "state": str(state), "tracking": {"enabled": False}}
+    common = {"task": f"tests.support.tight_tasks:{task}", "state": str(state), "tracking": {"enabled": False}}
     return Spec.model_validate({**common, "train": train, "resources": resources or {}})
 
 
@@ -65,4 +66,16 @@ def test_a_gang_of_which_one_rank_runs_out_gives_the_model_of_whole_batches(tmp_
     require_replay(outcome)
     reported = [read_pass_sizes(result.metrics).get("training") for result in watcher.results]
     assert 4 in reported or {"training": 4} in list_leased_sizes(watcher)
+    torch.testing.assert_close(*(load_file(run.folder / "model.safetensors") for run in (outcome, whole)))
+
+
+@pytest.mark.parametrize(
+    "trainer", ["fsdp", pytest.param({"deepspeed": {"stage": 3}}, marks=pytest.mark.soak)], ids=str
+)
+def test_a_gang_that_runs_out_gives_one_workers_model_with_class_weights(tmp_path, trainer):
+    options = {"task": "ClassWeights", "workers": 1, "exchange": "central", "epochs": 1}
+    whole = start(make_spec(tmp_path, **options), open_pool=open_inline_pool)
+    spec = make_spec(tmp_path, {"per_worker": {"cpu": 2}}, trainer=trainer, **options)
+    outcome = start(spec, open_pool=Workers({HOLDS: "5"}).open_pool)
+    assert outcome.outcome == "done", outcome.reason
     torch.testing.assert_close(*(load_file(run.folder / "model.safetensors") for run in (outcome, whole)))

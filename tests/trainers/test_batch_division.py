@@ -31,9 +31,9 @@ DROPOUT = {"model": {"dropout": 0.3}}
 class Worker:
     """An executor with the first weights of a model."""
 
-    def __init__(self, model=None, **options):
+    def __init__(self, model=None, task=None, **options):
         self.model, self.values, self.count = model or {}, MemoryValues(), 0
-        self.context = Context(Tight(), 0, **options)
+        self.context = Context(task or Tight(), 0, **options)
         self.execute = make_executor(self.values, self.context)
         self.weights = self.execute(Work(0, 0, "init", {}, {"model": self.model}))[0]["weights"]
 
@@ -64,15 +64,24 @@ def test_the_gradient_is_that_of_plain_pytorch_on_the_whole_batch(monkeypatch, h
     assert read_pass_sizes(metrics).get("training") == size
 
 
-def test_a_failed_pass_leaves_no_trace_and_batch_norm_is_named(monkeypatch, caplog):
-    model = {"dropout": 0.5, "norm": True}
+def test_a_failed_pass_and_the_comparison_leave_no_trace(monkeypatch, caplog):
+    model = {"dropout": 0.5}
     expected, _ = Worker(model).compute_gradient(micro_batch_size=8)
     monkeypatch.setenv(HOLDS, "8")
     found, _ = Worker(model).compute_gradient()
     assert fingerprint(found["gradient"]) == fingerprint(expected["gradient"])
     (warning,) = caplog.messages
-    assert "BatchNorm" in warning
     assert "micro_batch_size" in warning
+
+
+def test_batch_norm_is_refused_with_a_size_that_works(monkeypatch):
+    monkeypatch.setenv(HOLDS, "9")
+    worker = Worker({"norm": True})
+    with pytest.raises(WorkFailed) as failed:
+        worker.compute_gradient()
+    assert "BatchNorm" in failed.value.failure.message
+    assert "micro_batch_size: 8" in failed.value.failure.message
+    assert not read_pass_sizes(worker.compute_gradient(micro_batch_size=8)[1])
 
 
 def test_a_worker_keeps_its_size_except_for_work_that_names_its_own(monkeypatch):
@@ -85,7 +94,7 @@ def test_a_worker_keeps_its_size_except_for_work_that_names_its_own(monkeypatch)
     assert read_pass_sizes(metrics) == {"training": 8}
     assert metrics[AUDIT_MACHINE] != audited[AUDIT_MACHINE], "an audit would take the rounding for corruption"
     assert fingerprint(worker.compute_gradient(**{PASS_SIZES: {}})[0]["gradient"]) == fingerprint(whole["gradient"])
-    assert read_pass_sizes(worker.run("evaluate", split="test", start=0, count=SAMPLES)[1]) == {"evaluation": 8}
+    assert read_pass_sizes(worker.run("evaluate", split="test", start=0, count=SAMPLES)[1]) == {}
 
 
 @pytest.mark.parametrize(
@@ -116,7 +125,9 @@ def test_a_trial_does_not_train_again_when_its_validation_does_not_fit(monkeypat
         lambda module, inputs: passes.append((module.training, len(inputs[0]))) if hasattr(module, "head") else None
     ):
         divided, found = Worker().run("trial", **trial)
-    assert passes == [(True, 32)] * 3 + [(False, SAMPLES)] + [(False, 32)] * 3
+    assert passes[:4] == [(True, 32)] * 3 + [(False, SAMPLES)]
+    assert passes[-3:] == [(False, 32)] * 3
+    assert not any(is_training for is_training, _ in passes[3:])
     assert fingerprint(divided["weights"]) == fingerprint(outputs["weights"])
     assert {name: found[name] for name in metrics} == pytest.approx(metrics)
 

@@ -15,6 +15,7 @@ from typing import Any, TypeAlias
 import msgspec
 import torch
 
+from ripieno._shared.pass_sizes import TRAINING
 from ripieno.trainers.data.batch_collation import CPU
 from ripieno.trainers.distributed.backend_config import UNSHARDED_HINT, TrainerSettings
 from ripieno.trainers.distributed.distributed_model import Gang, GangModel
@@ -255,6 +256,8 @@ def prepare(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     ranks, block = gang.ranks, get_block(context.order(0), 0, request.batch_size)
     step = make_gang_step(model, request, context, ranks)
     with step.seed_rngs(context.work_id), _explain_sharding_errors(training):
+        if context.division.is_compared(TRAINING):  # the comparison's operations must not be counted
+            list(step.run([Batch(block)]))
         flops = count_flops(lambda: list(step.run([Batch(block)])), context.device)
         metrics |= measure_workload(
             block, float(ranks.all_reduce_sum(torch.tensor([flops]))), context, devices=ranks.size

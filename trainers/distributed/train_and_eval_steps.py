@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from ripieno._shared import behaviors
+from ripieno._shared.pass_sizes import EVALUATION
 from ripieno.trainers.distributed import TRAINER
 from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.distributed.ddp_and_fsdp import FsdpBackend
@@ -22,7 +23,7 @@ from ripieno.trainers.distributed.distributed_model import GangModel
 from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.weight_recasting import recast_products, recast_weights
 from ripieno.trainers.hooks.task_hooks import has_hook
-from ripieno.trainers.operations.evaluate import collect_metrics
+from ripieno.trainers.operations.evaluate import collect_metrics, compare_metrics
 from ripieno.trainers.operations.operation_interface import Json
 from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
@@ -100,10 +101,10 @@ class GangStep(TrainingStep):
         self._shares = _GangShares(len(indices), self._ranks, self.context)
         return self._shares
 
-    def _forward(self, indices: Tensor) -> tuple[Tensor, Scalar]:
+    def _forward(self, indices: Tensor, batch: Any = None) -> tuple[Tensor, Scalar]:
         is_compiled = self.context.task._compute.compile is not None  # the compiler chooses what to save
         with nullcontext() if is_compiled else _free_casts(self.model, self.precision, self.context, is_training=True):
-            loss, weight = self.model.engine.model(partial(super()._forward, indices))
+            loss, weight = self.model.engine.model(partial(super()._forward, indices, batch))
         return loss, weight
 
     def _find_overflow(self) -> Scalar:
@@ -148,10 +149,12 @@ class _GangShares(Shares):
         super().__init__(samples)
         self._ranks, self._context, self.interrupted = ranks, context, False
 
-    def add(self, loss: Tensor, weight: Scalar, samples: int) -> float:
+    def add(self, loss: Tensor, weight: Scalar, samples: int, reported: float | None = None) -> float:
         own = check_weight("Task.loss", weight) if samples else 0.0
-        sent = torch.tensor([loss.detach() * own if own else 0.0, own, float(self._context.interrupted())])
-        loss_sum, whole, interrupted = self._ranks.all_reduce_sum(sent).tolist()
+        counted = reported if samples and reported else 0.0
+        sent = torch.tensor([loss.detach() * own if own else 0.0, own, float(self._context.interrupted()), counted])
+        loss_sum, whole, interrupted, counted = self._ranks.all_reduce_sum(sent).tolist()
+        self._reported = (self._reported or 0.0) + counted
         self._weight, self._unit, self.interrupted = float(self._weight) + whole, self._unit or whole, interrupted > 0
         if not self._unit:
             return 0.0
@@ -163,13 +166,16 @@ class _GangShares(Shares):
 def collect_across_ranks(model: GangModel, split: Split, samples: range, context: Context, ranks: Ranks) -> MetricState:
     """Run `collect_metrics` with the samples split among the ranks. Every rank gets the combined result."""
     own = ranks.select_samples(torch.tensor(samples)).tolist()
-    size = context.division.get_evaluation_size(context.evaluation_batch)
     with _free_casts(model, context.evaluation_precision, context, is_training=False):
+        if context.division.is_compared(EVALUATION):  # all ranks compare the same samples, and keep the verdict
+            compare_metrics(model, split, torch.tensor(samples), context, model.loss_module)
         collected = collect_metrics(
             model, split, range(own[0], own[-1] + 1) if own else range(0), context, within=model.loss_module
         )
         # dummy passes for the other ranks' collectives
-        for _ in range(-(-len(own) // size), -(-ranks.count_largest_share(len(samples)) // size)):
+        shares = [len(share) for share in torch.tensor_split(torch.tensor(samples), ranks.size)]
+        passes = [context.count_evaluation_passes(share) for share in shares]
+        for _ in range(max(passes) - passes[ranks.rank]):
             collect_metrics(model, split, samples[:1], context, within=model.loss_module)
     model.engine.shards.publish()  # reshard, so that `train()` modifies the shards
     model.require_lockstep()

@@ -18,6 +18,7 @@ from ripieno.trainers.tabular_files.prediction_table import INDEX, encode_table,
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.default_prediction_columns import Targets, prediction_mode
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.divided_evaluation import require_independent_predictions
 from ripieno.trainers.training.worker_context import Context, SingleItemCache
 
 TRIED_SAMPLES = 2
@@ -79,8 +80,13 @@ class _Source:
         with context.evaluation_mode(), prediction_mode(context.task, self.targets):
             module.eval()
             task = context.task._bind_split(self.split)
+
+            def predict(batch: Any) -> Any:
+                return task.predict(module, self.targets.hide_placeholders(batch))
+
+            require_independent_predictions(context, module, self.split, indices, predict)
             for size, batch in context.batches(self.split, indices):
-                tables.append(make_table(task.predict(module, self.targets.hide_placeholders(batch)), size))
+                tables.append(make_table(predict(batch), size))
         table = pa.concat_tables(tables, promote_options="permissive").add_column(0, INDEX, pa.array(indices.numpy()))
         for position, name in enumerate(self.kept.column_names, start=1):
             column = self.kept[name].slice(span.start, len(span))

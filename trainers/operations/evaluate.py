@@ -22,6 +22,7 @@ from ripieno.trainers.tasks.losses import BatchLoss, compute_loss
 from ripieno.trainers.tasks.metric_accumulation import LOST, SAMPLES, WEIGHT, MetricState, has_summary
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.batch_division import is_out_of_memory
+from ripieno.trainers.training.divided_evaluation import BatchEvaluation
 from ripieno.trainers.training.worker_context import Context
 
 NEGATIVE_FLIPS = "negative_flips"
@@ -145,20 +146,43 @@ def _add_metrics(
     within: Callable[[Callable[[], Any]], Any],
 ) -> MetricState:
     with context.evaluation_mode():
-        model.module.eval()
-        for size, batch in context.batches(split, samples):
-            try:
-                metrics = within(partial(context.task._bind_split(split).metrics, model.module, batch))
-            except Exception as error:
-                if is_out_of_memory(error) or not _is_numeric_failure(
-                    error, partial(within, partial(compute_loss, context.task, model.module, batch))
-                ):
-                    raise
-                collected.lost = True
-                return collected
-            collected.add(metrics, size)
+        try:
+            for size, metrics in _prepare_evaluation(model, split, context, within).iter_metrics(samples):
+                collected.add(metrics, size)
+        except _OutputsLost:
+            collected.lost = True
+            return collected
     collected.require_summary(context.task)
     return collected
+
+
+def compare_metrics(
+    model: LoadedModel, split: Split, samples: Tensor, context: Context, within: Callable[[Callable[[], Any]], Any]
+) -> None:
+    """Decide whether the batches of `collect_metrics` may be divided, by these samples. Raises DivisionRefused."""
+    with context.evaluation_mode(), suppress(_OutputsLost):
+        _prepare_evaluation(model, split, context, within).compare(samples)
+
+
+class _OutputsLost(TrainersError):
+    """`Task.metrics` has failed on non-finite or huge outputs."""
+
+
+def _prepare_evaluation(
+    model: LoadedModel, split: Split, context: Context, within: Callable[[Callable[[], Any]], Any]
+) -> BatchEvaluation:
+    def compute(size: int, batch: Any) -> Any:
+        try:
+            return within(partial(context.task._bind_split(split).metrics, model.module, batch))
+        except Exception as error:
+            if is_out_of_memory(error) or not _is_numeric_failure(
+                error, partial(within, partial(compute_loss, context.task, model.module, batch))
+            ):
+                raise
+            raise _OutputsLost from error
+
+    model.module.eval()
+    return BatchEvaluation(context, model.module, split, "metrics", compute)
 
 
 def _is_numeric_failure(error: Exception, loss: Callable[[], BatchLoss]) -> bool:

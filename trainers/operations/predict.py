@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -27,6 +28,7 @@ from ripieno.trainers.tasks.model_outputs import get_logits
 from ripieno.trainers.tasks.output_kinds import OUTPUT_KINDS, find_output_kind
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.divided_evaluation import require_independent_predictions
 from ripieno.trainers.training.worker_context import Context
 
 
@@ -74,6 +76,9 @@ def compute_predictions(
     predicted, labels = [], []
     with context.evaluation_mode():
         model.module.eval()
+        require_independent_predictions(
+            context, model.module, split, samples, partial(context.task._compute_outputs, model.module)
+        )
         for _, batch in context.batches(split, samples):
             targets = _validate_targets(context.task._align_targets(model.module, batch), type(context.task).__name__)
             if classes and targets.is_floating_point():

@@ -11,6 +11,7 @@ import msgspec
 import torch
 from torch import nn
 
+from ripieno._shared.pass_sizes import TRAINING
 from ripieno._shared.run_logging import mute_logging
 from ripieno.trainers.operations.operation_interface import Json, Outputs, ResultSchema
 from ripieno.trainers.optimizing.optimizer_construction import make_optimizer
@@ -76,6 +77,8 @@ def _prepare_worker(request: PrepareParams, context: Context) -> Mapping[str, fl
         metrics["rehearsed"] = 0.0
         with suppress(Exception), mute_logging():  # the user's code may raise anything
             metrics |= context.division.repeat(partial(_warm_up, request, request.model, context))
+            if context.division.is_compared(TRAINING):  # that counted the operations of the comparison too
+                metrics |= context.division.repeat(partial(_warm_up, request, request.model, context))
             metrics["rehearsed"] = 1.0
     return {**metrics, "parameters": float(context.outline(request.model).layout.parameters)}
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import cache
-from math import nan
 from typing import Any, NamedTuple
 
 import torch
@@ -69,12 +68,3 @@ def run_batch_backward(task: Task, module: nn.Module, batch: Any, samples: int =
     if weight:
         torch.autograd.backward(mean)
     return BatchLoss(mean.detach(), weight)
-
-
-def compute_mean_loss(task: Task, module: nn.Module, batches: Iterable[tuple[int, Any]]) -> float:
-    """Return the weighted mean loss of (size, batch) pairs, or NaN if all weights are 0. Call under no_grad."""
-    total = weight_sum = 0.0
-    for samples, batch in batches:
-        loss, weight = compute_loss(task, module, batch, samples)
-        total, weight_sum = total + loss.item() * weight, weight_sum + weight
-    return total / weight_sum if weight_sum else nan

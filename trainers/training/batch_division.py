@@ -2,6 +2,7 @@
 
 All passes of a kind in one work item have the same limit, so two numbers are enough to repeat it bit for bit; see
 `ripieno._shared.pass_sizes`. A process remembers the sizes for each model, and never raises them again.
+`pass_weighting` decides whether such passes give the result of the whole batch.
 
 Source: Composer's `device_train_microbatch_size="auto"`.
 """
@@ -12,7 +13,7 @@ import gc
 import json
 import logging
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from math import ceil
@@ -22,8 +23,8 @@ from typing import Any, TypeVar
 import torch
 from torch import nn
 
-from ripieno._shared.pass_sizes import EVALUATION, PASS_SIZES, TRAINING, PassSizes, encode_pass_sizes
-from ripieno.trainers.errors import BatchDivided
+from ripieno._shared.pass_sizes import COMPARED, EVALUATION, PASS_SIZES, TRAINING, PassSizes, encode_pass_sizes
+from ripieno.trainers.errors import BatchDivided, TrainersError
 from ripieno.trainers.training.batch_inspection import find_batch_dependence
 
 T = TypeVar("T")
@@ -31,7 +32,14 @@ T = TypeVar("T")
 MAX_MODELS = 64
 """The models whose sizes a process remembers."""
 
-_ALLOCATION_FAILED = re.compile(r"(CUDA|HIP) error: out of memory|_ALLOC_FAILED|DefaultCPUAllocator: can't allocate")
+MAX_CAUSES = 20
+
+_ALLOCATION_FAILED = re.compile(
+    r"(CUDA|HIP|XPU|MPS|Triton).*out of memory|_ALLOC(ATION)?_FAILED|ERROR_OUT_OF_MEMORY"
+    r"|DefaultCPUAllocator: (can't allocate|not enough memory)"
+    # cuDNN reports a workspace that does not fit like an unsupported input
+    r"|unable to find an engine|Unable to find a valid cuDNN algorithm|CUDNN_STATUS_NOT_SUPPORTED"
+)
 
 SAVE_MEMORY = (
     "Set activation_checkpointing: true or a 16-bit precision, use shorter samples, or give the worker more memory"
@@ -42,11 +50,27 @@ class PassTooLarge(torch.OutOfMemoryError):
     """A pass does not fit in memory, and cannot be divided."""
 
 
+class DivisionRefused(TrainersError):
+    """A batch does not fit in memory, and smaller passes would change the result."""
+
+
 def is_out_of_memory(error: BaseException) -> bool:
     """Return whether an allocation has failed, in torch, in a library that it calls, or in Python."""
-    if isinstance(error, torch.OutOfMemoryError | MemoryError):
-        return True
-    return isinstance(error, RuntimeError) and _ALLOCATION_FAILED.search(str(error)) is not None
+    return _find_failed_allocation(error) is not None
+
+
+def _find_failed_allocation(error: BaseException | None) -> str | None:
+    """Return the line that reports the failure, also if TorchScript, the compiler or the task has wrapped it."""
+    for _ in range(MAX_CAUSES):
+        if error is None:
+            break
+        lines = str(error).splitlines() if isinstance(error, RuntimeError | MemoryError | torch.jit.Error) else []
+        if isinstance(error, torch.OutOfMemoryError | MemoryError):
+            return lines[0] if lines else type(error).__name__
+        if line := next(filter(_ALLOCATION_FAILED.search, reversed(lines)), None):
+            return line
+        error = error.__cause__
+    return None
 
 
 @dataclass(slots=True)
@@ -54,6 +78,7 @@ class _Item:
     """The state of the running work item.
 
     Attributes:
+        model: Identifies the model's arguments, once it is called.
         given: The sizes that the work item or the user asked for.
         sizes: Those, or the smaller ones that this process has found.
         used: The sizes that the present attempt has applied.
@@ -62,6 +87,7 @@ class _Item:
         is_stale: The sizes have changed since the present attempt began.
     """
 
+    model: Callable[[], str]
     given: PassSizes
     sizes: dict[str, int]
     may_repeat: Callable[[], bool]
@@ -89,6 +115,7 @@ class BatchDivision:
     def __init__(self, given: PassSizes | None = MappingProxyType({})) -> None:
         self._given = given
         self._found: dict[str, dict[str, int]] = {}  # by model arguments
+        self._verdicts: dict[str, dict[Hashable, Any]] = {}  # likewise
         self._item: _Item | None = None
         self._training_size = 0  # of the latest training pass
 
@@ -110,6 +137,7 @@ class BatchDivision:
         Raises:
             BatchDivided: The operation must be repeated, but may not be. The next work item gets the new sizes.
             PassTooLarge: See `guard_training` and `guard_evaluation`.
+            DivisionRefused: See `pass_weighting`.
         """
         pinned = params.get(PASS_SIZES)
         if pinned is not None:
@@ -118,7 +146,7 @@ class BatchDivision:
             return operation(params)
         given = self._given if pinned is None else pinned
         found = self._found.get(_identify_model(params), {}) if self._found and pinned is None else {}
-        item = self._item = _Item(given, {**given, **found}, may_repeat)
+        item = self._item = _Item(lambda: _identify_model(params), given, {**given, **found}, may_repeat)
         try:
             outputs, metrics = self.repeat(lambda: operation(params))
         finally:
@@ -176,9 +204,33 @@ class BatchDivision:
             item.is_stale = True
 
     def abandon(self) -> None:
-        """Forget the running work item's divisions, because another process has found that no size fits."""
+        """Forget the running work item's divisions, because no size fits or is allowed."""
         if self._item is not None:
             self._item.has_failed = True
+
+    def is_compared(self, kind: str) -> bool:
+        """Return whether a lack of memory has set this kind's size, so that the user has not agreed to it."""
+        return COMPARED[kind] in self.sizes
+
+    @property
+    def verdicts(self) -> dict[Hashable, Any]:
+        """The results of this process's comparisons for the running work item's model. Callers add to them."""
+        assert self._item is not None
+        model = self._item.model()
+        self._verdicts[model] = self._verdicts.pop(model, {})
+        if len(self._verdicts) > MAX_MODELS:
+            del self._verdicts[next(iter(self._verdicts))]
+        return self._verdicts[model]
+
+    def record_weighting(self, kind: str) -> None:
+        """Note that the size alone does not determine the passes of this kind, which a replay must know."""
+        assert self._item is not None
+        self._item.used[COMPARED[kind]] = 1
+
+    def refuse(self, kind: str, cause: str, fix: str) -> DivisionRefused:
+        """Return the error for a division that would change the result."""
+        self.abandon()
+        return DivisionRefused(f"the {kind} batch does not fit in memory and cannot be divided, because {cause}. {fix}")
 
     # -- training -----------------------------------------------------------------------------------------------------
 
@@ -228,14 +280,10 @@ class BatchDivision:
         if size <= (2 if dependence else 1):
             raise _give_up(item, error, TRAINING, SAVE_MEMORY)
         item.sizes[TRAINING] = size = ceil(size / 2)
-        effect = (
-            f"That changes the result, because {dependence}"
-            if dependence
-            else "The gradient stays the same, unless Task.loss compares a batch's samples or lacks their weight"
-        )
+        item.sizes[COMPARED[TRAINING]] = 1
         item.notices[TRAINING] = (
-            f"a training batch does not fit in memory, so it is divided into passes of {size:,}. {effect}. Set "
-            "micro_batch_size to choose the size, or set it to batch_size to forbid the division."
+            f"a training batch does not fit in memory, so it is divided into passes of {size:,}. Set micro_batch_size "
+            "to choose the size."
         )
         item.is_stale = True
 
@@ -248,8 +296,8 @@ class BatchDivision:
     # -- evaluation ---------------------------------------------------------------------------------------------------
 
     def get_evaluation_size(self, batch_size: int) -> int:
-        """Return the size that replaces `batch_size` in evaluation. It starts from that of a divided training."""
-        return self._find_replacement(EVALUATION, batch_size) or min(batch_size, self.sizes.get(TRAINING, batch_size))
+        """Return the size that replaces `batch_size` in evaluation."""
+        return self._find_replacement(EVALUATION, batch_size) or batch_size
 
     def plan_evaluation(self, samples: int, batch_size: int) -> int:
         """Return `get_evaluation_size` for passes over this many samples, which begin now."""
@@ -258,6 +306,8 @@ class BatchDivision:
             item.planned[EVALUATION], item.has_evaluated = min(samples, size), True
             if size != batch_size:
                 item.used[EVALUATION] = size
+                if samples > batch_size and self.is_compared(EVALUATION):  # no pass spans two batches
+                    self.record_weighting(EVALUATION)
         return size
 
     @contextmanager
@@ -275,7 +325,8 @@ class BatchDivision:
             if (size := item.planned[EVALUATION]) <= 1:
                 fix = "Set a 16-bit evaluation_precision, use shorter samples, or give the worker more memory"
                 raise _give_up(item, error, EVALUATION, fix) from error
-            item.sizes[EVALUATION] = size = min(ceil(size / 2), self._training_size or size)
+            item.sizes[EVALUATION] = size = min(ceil(size / 2), self._training_size or item.sizes.get(TRAINING, size))
+            item.sizes[COMPARED[EVALUATION]] = 1
             item.notices[EVALUATION] = (
                 f"an evaluation batch does not fit in memory, so it is divided into passes of {size:,}. Set "
                 "evaluation_batch_size to choose the size."
@@ -288,7 +339,12 @@ class BatchDivision:
 
     def _get_shrinkable(self, error: Exception, kind: str) -> _Item | None:
         item = self._item
-        if item is None or item.is_stale or kind not in item.planned or isinstance(error, PassTooLarge):
+        if (
+            item is None
+            or item.is_stale
+            or kind not in item.planned
+            or isinstance(error, PassTooLarge | DivisionRefused)
+        ):
             return None
         return item if is_out_of_memory(error) else None
 
@@ -302,7 +358,7 @@ def _give_up(item: _Item, error: Exception, kind: str, fix: str) -> PassTooLarge
     item.has_failed = True
     size = item.planned[kind]
     samples = "a single sample" if size == 1 else f"a batch of {size:,} samples"
-    cause = str(error).partition("\n")[0].rstrip(".") or type(error).__name__
+    cause = (_find_failed_allocation(error) or "").strip().rstrip(".")
     return PassTooLarge(f"{samples} does not fit in memory for {kind} ({cause}). {fix}")
 
 

@@ -58,9 +58,9 @@ class DistillationStep(TrainingStep):
         super().__init__(*args, **options)
         self._teacher = teacher
 
-    def _forward(self, indices: Tensor) -> tuple[Tensor, Scalar]:
+    def _forward(self, indices: Tensor, batch: Any = None) -> tuple[Tensor, Scalar]:
         task, module, teacher = self.context.task, self.model.module, self._teacher
-        batch = self._load_batch(indices)
+        batch = self._load_batch(indices) if batch is None else batch
         with autocast(self.precision, self.context.device):
             outputs = get_logits(task._compute_outputs(module, batch)).to(teacher.predictions.dtype)
             loss = teacher.share * teacher.compute_loss(outputs, indices)

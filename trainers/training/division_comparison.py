@@ -1,36 +1,56 @@
-"""The comparison of a batch's loss and gradient with those of its parts, without dropout and without side effects."""
+"""The comparison of a batch with its parts, which decides whether batches may be divided. It has no side effects."""
 
 from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from math import inf, isclose, isfinite
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode
+
+from ripieno.trainers.training.batch_division import is_out_of_memory
+from ripieno.trainers.training.mean_denominators import DenominatorWatch, MeanId, name_operator
 
 KEPT_ELEMENTS = 2048  # of each gradient
 MAX_COPIED_ELEMENTS = 1 << 24
 DROP_RATES = ("dropout", "layerdrop", "drop_prob", "pdrop", "neftune_noise_alpha")
-MEAN_REDUCTION = 1
+LOSS = "loss"
 CLASS_WEIGHTS = "the loss has class weights, and divides by their sum over the batch"
-RANDOM = "the loss draws random numbers besides dropout, as mixup does, so it could not be checked"
+RANDOM = "the loss draws random numbers for a whole batch, as mixup does, so it could not be checked"
+PAIRS = "the samples of a batch are compared with each other, as with in-batch negatives"
 LOSS_TOLERANCES = {False: 2e-5, True: 5e-3}  # by `is_coarse`
 GRADIENT_TOLERANCE = 0.1
 """Even in 32 bits, a batch's shape changes the gradient of some pretrained models, such as Pythia, by a few percent."""
 
+WEIGHT_TOLERANCE = 1e-4
+
+Means: TypeAlias = Mapping[str, tuple[Tensor | float, Tensor | float]]
+"""A batch's losses or metrics by name, each with the weight that its task gives the batch."""
+
 
 class Outcome(NamedTuple):
-    """A batch's loss, and a sample of its gradient's elements; none if the gradient is not available."""
+    """A batch's loss or metric.
+
+    Attributes:
+        gradient: A sample of its gradient's elements; none if the gradient is not available.
+        weight: The weight that the task gives the batch.
+        denominators: Those of all means in the pass.
+    """
 
     loss: float
     gradient: Tensor
+    weight: float
+    denominators: Mapping[MeanId, float]
+
+    def get_weight(self, mean: MeanId | None) -> float:
+        """Return a mean's denominator, or for None the task's weight."""
+        return self.weight if mean is None else self.denominators.get(mean, 0.0)
 
 
 class DivisionOutcomes(NamedTuple):
@@ -38,24 +58,42 @@ class DivisionOutcomes(NamedTuple):
 
     Attributes:
         is_coarse: Some of the arithmetic has fewer than 32 bits.
-        obstacle: Why no weights can be trusted, whatever these few samples show.
+        is_random: The same batch gives different outcomes.
+        has_class_weights: A few samples would not show their effect if they had one class.
+        has_pairs: A tensor has an element for each pair of samples.
+        means: The means on which the whole's outcome depends, among those whose denominators add up over the parts.
     """
 
     whole: Outcome
     parts: Sequence[Outcome]
     is_coarse: bool
-    obstacle: str = ""
+    is_random: bool
+    has_class_weights: bool
+    has_pairs: bool
+    means: Sequence[MeanId]
+
+    @property
+    def obstacle(self) -> str:
+        """Why no weights that are fixed before the passes can be trusted, whatever these few samples show."""
+        return RANDOM if self.is_random else CLASS_WEIGHTS if self.has_class_weights else ""
 
     def measure_error(self, weights: Sequence[float]) -> float:
         """Return the distance of the parts' weighted sum from the whole, over the distance that rounding explains."""
-        pairs = list(zip(weights, self.parts, strict=True))
+        pairs = [(weight, part) for weight, part in zip(weights, self.parts, strict=True) if weight]
         scale = max(abs(self.whole.loss), sum(abs(weight * part.loss) for weight, part in pairs))
         loss = sum(weight * part.loss for weight, part in pairs)
         error = abs(loss - self.whole.loss) / (scale or 1.0) / LOSS_TOLERANCES[self.is_coarse]
         if norm := float(self.whole.gradient.norm()):
-            gradient = sum((weight * part.gradient for weight, part in pairs), -self.whole.gradient)
-            error = max(error, float(gradient.norm()) / norm / GRADIENT_TOLERANCE)
-        return error if isfinite(error) and isfinite(norm) and not self.obstacle else inf
+            terms = (weight * part.gradient for weight, part in pairs if len(part.gradient))
+            error = max(error, float(sum(terms, -self.whole.gradient).norm()) / norm / GRADIENT_TOLERANCE)
+        return error if isfinite(error) and isfinite(norm) and not self.is_random else inf
+
+    def fits(self, mean: MeanId | None) -> bool:
+        """Return whether the whole is the mean of the parts, weighted as in `Outcome.get_weight`."""
+        if not all(_adds_up(self.whole, self.parts, weight, self.is_coarse) for weight in (None, mean)):
+            return False
+        total = sum(weights := [part.get_weight(mean) for part in self.parts])
+        return self.measure_error([weight / total for weight in weights]) <= 1 if total else not self.whole.loss
 
     @property
     def is_conclusive(self) -> bool:
@@ -63,20 +101,46 @@ class DivisionOutcomes(NamedTuple):
         return bool(self.whole.gradient.any()) or self.measure_error([1.0] + [0.0] * (len(self.parts) - 1)) > 1
 
 
+def _adds_up(whole: Outcome, parts: Sequence[Outcome], mean: MeanId | None, is_coarse: bool) -> bool:
+    total = sum(part.get_weight(mean) for part in parts)
+    return isclose(whole.get_weight(mean), total, rel_tol=max(WEIGHT_TOLERANCE, LOSS_TOLERANCES[is_coarse]))
+
+
+def find_weights(comparisons: Sequence[DivisionOutcomes], exceptions: int = 0) -> list[MeanId | None]:
+    """Return the weights by which the parts of all batches give their wholes, as arguments of `Outcome.get_weight`.
+
+    Args:
+        exceptions: The number of batches that need not fit.
+    """
+    means = dict.fromkeys(mean for outcomes in comparisons for mean in outcomes.means)
+    return [mean for mean in (*means, None) if sum(not outcomes.fits(mean) for outcomes in comparisons) <= exceptions]
+
+
 def run_divisions(
+    model: nn.Module, compute_loss: Callable[[Any], Tensor], batches: Sequence[Any], **options: Any
+) -> DivisionOutcomes:
+    """Call `compare_means` for a loss whose weights the caller knows."""
+    return compare_means(model, lambda batch: {LOSS: (compute_loss(batch).mean(), 0.0)}, batches, **options)[LOSS]
+
+
+def compare_means(
     model: nn.Module,
-    compute_loss: Callable[[Any], Tensor],
+    compute: Callable[[Any], Means],
     batches: Sequence[Any],
     *,
+    sizes: Sequence[int] = (),
     has_gradients: bool = True,
     owners: Sequence[object] = (),
-) -> DivisionOutcomes:
-    """Compute the loss of a batch and of its parts, in the model's current mode.
+    fixes_noise: bool = True,
+) -> dict[str, DivisionOutcomes]:
+    """Compute the means of a batch and of its parts, in the model's current mode but without dropout.
 
     Args:
         batches: The whole, and then the parts.
+        sizes: Their numbers of samples. Without them, the outcomes lack `has_pairs` and `means`.
         has_gradients: False for a sharded model, whose backward pass would reduce and keep the gradients.
-        owners: Objects besides the model whose attributes the loss may change, such as counters.
+        owners: Objects besides the model whose attributes `compute` may change, such as counters.
+        fixes_noise: Replace torch's independent random numbers by constants.
     """
     parameters = [parameter for parameter in model.parameters() if parameter.requires_grad and has_gradients]
     is_coarse = any(parameter.element_size() < 4 for parameter in model.parameters())
@@ -87,10 +151,21 @@ def run_divisions(
         if isinstance(output, Tensor) and output.is_floating_point():
             is_coarse |= output.element_size() < 4 or (output.is_cuda and _uses_tf32(module))
 
-    def run(batch: Any, differentiated: Sequence[Tensor]) -> Outcome:
-        with torch.set_grad_enabled(bool(differentiated)), _restore_attributes([*model.modules(), *owners]):
-            loss = compute_loss(deepcopy(batch)).mean()
-            return Outcome(float(loss.detach()), _sample_gradient(loss, differentiated))
+    def run(batch: Any, differentiated: Sequence[Tensor] = (), disturbed: int | None = None) -> _Pass:
+        batch = deepcopy(batch)
+        with (
+            torch.set_grad_enabled(bool(differentiated)),
+            _restore_attributes([*model.modules(), *owners]),
+            _ComparisonWatch(disturbed, fixes_noise=fixes_noise) as watch,
+        ):
+            means = compute(batch)
+            denominators = {mean: _read(value) for mean, value in watch.list_denominators().items() if sizes}
+            squares = watch.list_squares()
+            outcomes = {
+                name: Outcome(_read(value), _sample_gradient(value, differentiated), _read(weight), denominators)
+                for name, (value, weight) in means.items()
+            }
+        return _Pass(outcomes, denominators, squares, watch.has_class_weights)
 
     with ExitStack() as stack:
         stack.enter_context(_restore_generators(model))
@@ -100,37 +175,112 @@ def run_divisions(
             _remove_dropout(module)
             if not isinstance(module, torch.jit.ScriptModule):
                 stack.enter_context(module.register_forward_hook(note_precision))
-        with _ClassWeightWatch() as watch:  # type: ignore[no-untyped-call]
-            first = run(batches[0], ()).loss
+        first = run(batches[0])
         whole, *parts = (run(batch, parameters) for batch in batches)
-    is_random = isfinite(first) and not isclose(first, whole.loss, rel_tol=LOSS_TOLERANCES[is_coarse])
-    return DivisionOutcomes(whole, parts, is_coarse, RANDOM if is_random else watch.obstacle)
+        disturbed = {
+            mean: run(batches[0], disturbed=position)
+            for position, mean in enumerate(first.denominators)
+            if _adds_up(whole.get(""), [part.get("") for part in parts], mean, is_coarse)
+        }
+
+    def differs(other: _Pass, name: str) -> bool:
+        value = first.get(name).loss
+        return isfinite(value) and not isclose(value, other.get(name).loss, rel_tol=LOSS_TOLERANCES[is_coarse])
+
+    has_pairs = bool(sizes) and any(
+        size == sizes[0] and all((later, own) in part.squares for part, own in zip(parts, sizes[1:], strict=True))
+        for later, size in whole.squares
+    )
+    return {
+        name: DivisionOutcomes(
+            whole.get(name),
+            [part.get(name) for part in parts],
+            is_coarse,
+            is_random=differs(whole, name),
+            has_class_weights=first.has_class_weights,
+            has_pairs=has_pairs,
+            means=[mean for mean, other in disturbed.items() if other.get(name).loss != first.get(name).loss],
+        )
+        for name in dict.fromkeys(name for one in (whole, *parts) for name in one.outcomes)
+    }
 
 
-class _ClassWeightWatch(TorchDispatchMode):
-    """Finds a weighted mean of cross-entropies. A few samples would not show it if they had one class."""
+def try_pass(model: nn.Module, compute: Callable[[], Means], *, has_gradients: bool, owners: Sequence[object]) -> None:
+    """Run a pass with its dropout and compilation, to see whether it fits. The arguments are as for `compare_means`."""
+    parameters = [parameter for parameter in model.parameters() if parameter.requires_grad and has_gradients]
+    with _restore_generators(model), _restore_attributes([*model.modules(), *owners]):
+        with torch.set_grad_enabled(bool(parameters)):
+            means = compute()
+        for value, _ in means.values():
+            _sample_gradient(value, parameters)
 
-    supports_higher_order_operators = True
-    obstacle = ""
+
+class _Pass(NamedTuple):
+    outcomes: Mapping[str, Outcome]
+    denominators: Mapping[MeanId, float]
+    squares: set[tuple[int, int]]
+    has_class_weights: bool
+
+    def get(self, name: str) -> Outcome:
+        """Return an outcome. One that the batch lacks has no weight."""
+        return self.outcomes.get(name, Outcome(0.0, torch.zeros(0), 0.0, self.denominators))
+
+
+class _ComparisonWatch(DenominatorWatch):
+    """Also records the square matrices of a pass, and gives all samples the same noise."""
+
+    def __init__(self, disturbed: int | None, *, fixes_noise: bool) -> None:
+        super().__init__(disturbed)
+        self._fixes_noise = fixes_noise
+        self._sides: list[int] = []  # of each operator's output; 0 unless that is square
 
     def __torch_dispatch__(self, func: Any, types: object, args: Any = (), kwargs: Any = None) -> Any:
-        if func in (torch.ops.aten.nll_loss_forward.default, torch.ops.aten.nll_loss2d_forward.default):
-            _, _, weights, reduction, _ = args
-            if weights is not None and reduction == MEAN_REDUCTION:
-                self.obstacle = CLASS_WEIGHTS
-        return func(*args, **(kwargs or {}))
+        output = super().__torch_dispatch__(func, types, args, kwargs)
+        is_matrix = isinstance(output, Tensor) and not output.is_nested and output.dim() == 2
+        self._sides.append(output.shape[0] if is_matrix and output.shape[0] == output.shape[1] else 0)
+        if self._fixes_noise:
+            _fix_noise(name_operator(func), args, output)
+        return output
+
+    def list_squares(self) -> set[tuple[int, int]]:
+        """Return for each square matrix the number of operators after it, and its side."""
+        return {(later, side) for later, side in enumerate(reversed(self._sides)) if side}
+
+
+def _fix_noise(operator: str, args: Sequence[Any], output: Any) -> None:
+    """Overwrite independent random numbers. A permutation stays random, since it pairs the samples of a batch."""
+    numbers = [argument for argument in args if isinstance(argument, int | float)]
+    if operator in ("rand", "rand_like", "randn", "randn_like", "normal", "exponential"):
+        output.fill_(0.5)
+    elif operator == "uniform":
+        output.fill_(sum(numbers) / 2 if len(numbers) == 2 else 0.5)
+    elif operator in ("randint", "randint_like"):
+        output.fill_(sum(numbers) // 2)
+    elif operator == "bernoulli":
+        output.fill_(1)
+    elif operator == "native_dropout":
+        output[0].copy_(args[0] / (1 - args[1]))
+        output[1].fill_(True)
+
+
+def _read(value: Tensor | float) -> float:
+    return float(value.detach() if isinstance(value, Tensor) else value)
 
 
 def _uses_tf32(module: nn.Module) -> bool:
     return isinstance(module, nn.Conv1d | nn.Conv2d | nn.Conv3d) or torch.backends.cuda.matmul.fp32_precision == "tf32"
 
 
-def _sample_gradient(loss: Tensor, parameters: Sequence[Tensor]) -> Tensor:
+def _sample_gradient(loss: Tensor | float, parameters: Sequence[Tensor]) -> Tensor:
     samples = [torch.zeros(0)]
-    with suppress(RuntimeError):  # reentrant checkpointing does not work with `grad`
-        for gradient in torch.autograd.grad(loss, parameters, materialize_grads=True) if parameters else ():
-            stride = (gradient.numel() // KEPT_ELEMENTS) | 1
-            samples.append(gradient.to_dense().flatten()[::stride].to("cpu", torch.float32, copy=True))
+    if parameters and isinstance(loss, Tensor):
+        try:
+            for gradient in torch.autograd.grad(loss, parameters, materialize_grads=True):
+                stride = (gradient.numel() // KEPT_ELEMENTS) | 1
+                samples.append(gradient.to_dense().flatten()[::stride].to("cpu", torch.float32, copy=True))
+        except RuntimeError as error:  # reentrant checkpointing does not work with `grad`
+            if is_out_of_memory(error):
+                raise
     return torch.cat(samples)
 
 

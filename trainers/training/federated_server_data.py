@@ -16,9 +16,9 @@ from ripieno.trainers.data.proxy_sampling import ProxySamples
 from ripieno.trainers.models.batch_norm_statistics import find_batch_norms, update_batch_norm
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.losses import compute_mean_loss
 from ripieno.trainers.tasks.metric_accumulation import MetricState
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.divided_evaluation import BatchEvaluation, compute_mean_loss
 from ripieno.trainers.training.divisible_batches import iter_passes, load_divisible, run_divisible_backward
 from ripieno.trainers.training.local_training_results import TrainingPlan
 from ripieno.trainers.training.subset_loader import SubsetLoader
@@ -99,11 +99,14 @@ class Proxy:
         """Evaluate the weights on all samples."""
         task, model, indices = self.context.task, self._load_model(weights), self._mix(self.drawn)
         model.module.eval()
+        evaluation = BatchEvaluation(
+            self.context, model.module, self.split, "metrics", lambda _, batch: task.metrics(model.module, batch)
+        )
         with self.context.evaluation_mode():
-            loss = compute_mean_loss(task, model.module, self.context.batches(self.split, indices))
+            loss = compute_mean_loss(self.context, model.module, self.split, indices)
             collected = MetricState()
-            for size, batch in self.context.batches(self.split, indices):
-                collected.add(task.metrics(model.module, batch), size)
+            for size, metrics in evaluation.iter_metrics(indices):
+                collected.add(metrics, size)
         return ProxyScore(loss, collected.means().get("accuracy", nan), len(self.drawn.indices))
 
     def compute_loss(self, weights: Tensors) -> float:
@@ -184,8 +187,7 @@ class Proxy:
             groups = [self._avoid_single_sample(group) for group in groups]
         module = self._load_for_evaluation(weights).module
         with self.context.evaluation_mode():
-            batches = (self.context.batches(self.split, group) for group in groups)
-            return [compute_mean_loss(self.context.task, module, group) for group in batches]
+            return [compute_mean_loss(self.context, module, self.split, group) for group in groups]
 
     def _mix(self, samples: ProxySamples) -> Tensor:
         """Return the indices to evaluate. Classes are mixed, because a loss may depend on a batch's composition."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from copy import copy
 from dataclasses import replace
-from math import isclose, prod
+from math import prod
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -30,7 +30,7 @@ from ripieno.trainers.training.batch_inspection import (
     has_label_after_padding,
     list_shapes,
 )
-from ripieno.trainers.training.division_comparison import run_divisions
+from ripieno.trainers.training.division_comparison import LOSS, Means, compare_means
 from ripieno.trainers.training.epoch_batches import count_blocks
 
 if TYPE_CHECKING:
@@ -134,27 +134,24 @@ def _check_loss(context: Context, options: RebatchOptions, triples: Sequence[Ten
 def _compare_division(context: Context, module: nn.Module, samples: Tensor) -> bool:
     """Raise _Obstacle if a batch differs from its two parts. Return whether a difference would have shown."""
     divisions = [samples, samples[:1], samples[1:]]
-    weights = [0.0] * len(divisions)
 
-    def compute(numbered: tuple[int, Any]) -> Tensor:
+    def compute(numbered: tuple[int, Any]) -> Means:
         number, batch = numbered
-        loss = compute_loss(context.task, module, batch, len(divisions[number]))
-        weights[number] = loss.weight
-        return loss.mean
+        return {LOSS: compute_loss(context.task, module, batch, len(divisions[number]))}
 
     trained = sum(parameter.numel() for parameter in module.parameters() if parameter.requires_grad)
     has_gradients = trained <= MAX_SHARDED_GRADIENT or not context.task._compute.shards_weights
     batches = list(enumerate(context.batch(Split.TRAIN, part) for part in divisions))
     if any(has_label_after_padding(batch) for _, batch in batches):
         raise _Obstacle(LEFT_PADDING)
-    outcomes = run_divisions(module, compute, batches, has_gradients=has_gradients, owners=[context.task])
+    options: dict[str, Any] = {"has_gradients": has_gradients, "owners": [context.task], "fixes_noise": False}
+    outcomes = compare_means(module, compute, batches, **options)[LOSS]
     if outcomes.obstacle:
         raise _Obstacle(outcomes.obstacle)
-    whole, *parts = weights
-    is_additive = isclose(whole, sum(parts), rel_tol=1e-5)
-    if is_additive and not all(parts):
+    parts = [part.weight for part in outcomes.parts]
+    if not all(parts) and outcomes.whole.weight == sum(parts):
         return False
-    if not is_additive or outcomes.measure_error([part / whole for part in parts]) > 1:
+    if not outcomes.fits(None):
         raise _Obstacle(
             "Task.loss of a batch is not the weighted mean of its parts' losses, as with in-batch negatives, unmasked "
             "padding or random transforms. For a mean over tokens, return Weighted(loss, tokens)"

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from math import inf, isfinite
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -19,6 +20,7 @@ from torch import Tensor, nn, optim
 
 from ripieno._shared import behaviors
 from ripieno._shared.loss_scale import INITIAL_SCALE, LossScale
+from ripieno._shared.pass_sizes import TRAINING
 from ripieno.trainers.errors import Interrupted
 from ripieno.trainers.mixed_precision import autocast
 from ripieno.trainers.models.supernet_module import Supernet
@@ -29,6 +31,8 @@ from ripieno.trainers.tasks.losses import start_loss
 from ripieno.trainers.tasks.metrics import check_weight
 from ripieno.trainers.tensors.device_transfer import Scalar, read_scalars
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.batch_cutting import split_plainly
+from ripieno.trainers.training.pass_weighting import PassWeights, weigh_training_passes
 from ripieno.trainers.training.training_loop_options import TrainOptions
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import Layout
@@ -209,26 +213,46 @@ class TrainingStep:
             self._scaler = LossScale(float(state[SCALER][0]), int(state[SCALER][1]))
 
     def _accumulate(self, indices: Tensor) -> BatchResult:
-        """Run the micro-batches. Their size affects only rounding, dropout and BatchNorm."""
+        """Run the micro-batches."""
         self.zero_grad()
         division, ranks = self.context.division, self.context.ranks
         samples = ranks.count_largest_share(len(indices)) if ranks else len(indices)
         size = division.plan_training(samples, self.options.micro_batch_size, is_fixed=self._is_fixed)
         try:
-            return self._run_passes(indices, self.context.split_step(indices, size))
+            parts = self.context.split_step(indices, size)
+            is_forced = size != self.options.micro_batch_size and division.is_compared(TRAINING)
+            is_compared = is_forced and len(split_plainly(indices, size, ranks)[0]) > 1
+            return self._run_passes(indices, parts, self._weigh_passes(indices) if is_compared else None)
         except Exception as error:
             division.shrink_training(error, self.model.module, is_fixed=self._is_fixed)
             raise
 
-    def _run_passes(self, indices: Tensor, parts: Sequence[Tensor]) -> BatchResult:
+    def _weigh_passes(self, indices: Tensor) -> PassWeights | None:
+        """Return the weights of passes that a lack of memory has forced, or None for the task's own."""
+        return weigh_training_passes(
+            self.context,
+            self._get_module(),
+            self._split,
+            indices,
+            self._forward,
+            fix="Set micro_batch_size: {size} to train on such passes, or give the worker more memory",
+            has_gradients=self.precision != "float16",  # which would need the loss scale
+            keeps_weights=self.options.micro_batch_size is not None,
+        )
+
+    def _run_passes(self, indices: Tensor, parts: Sequence[Tensor], weights: PassWeights | None) -> BatchResult:
         shares = self._make_shares(indices, len(parts))
         for number, part in enumerate(parts):
             if self.interruptible and self.is_interrupted():
                 self.zero_grad()
                 raise Interrupted(number, len(parts))
             size = part.numel()
-            loss, weight = self._forward(part if size else indices[:1])  # a rank without samples keeps in step
-            if (share := shares.add(loss, weight, size)) is None:
+            part = part if size else indices[:1]  # a rank without samples keeps in step
+            if weights is None:
+                (loss, weight), reported = self._forward(part), None
+            else:
+                loss, weight, reported = weights.run_loss(partial(self._forward, part))
+            if (share := shares.add(loss, weight, size, reported)) is None:
                 continue
             if self.before_last is not None and number == len(parts) - 1:
                 self.before_last(shares.read(dict), self.scale * shares.total)
@@ -261,9 +285,12 @@ class TrainingStep:
         with autocast(self._loading_precision, self.context.device):
             return self.context.batch(self._split, indices)
 
-    def _forward(self, indices: Tensor) -> tuple[Tensor, Scalar]:
-        module = self.model.module.bind() if isinstance(self.model.module, Supernet) else self.model.module
-        batch = self._load_batch(indices)
+    def _get_module(self) -> nn.Module:
+        return self.model.module.bind() if isinstance(self.model.module, Supernet) else self.model.module
+
+    def _forward(self, indices: Tensor, batch: Any = None) -> tuple[Tensor, Scalar]:
+        module = self._get_module()
+        batch = self._load_batch(indices) if batch is None else batch
         with autocast(self.precision, self.context.device):
             return start_loss(self.context.task, module, batch, indices.numel())
 
@@ -296,12 +323,19 @@ class Shares:
         self._samples, self._is_whole, self._may_read_late = samples, is_whole, may_read_late
         self._losses: list[tuple[Scalar, float]] = []  # each micro-batch's loss and share
         self._weight: Scalar = 0.0
+        self._reported: float | None = None
         self._unit = 0.0  # weight per sample in the first micro-batch
         self._result: BatchResult | None = None
         self.total, self.is_late = 1.0, False
 
-    def add(self, loss: Tensor, weight: Scalar, samples: int) -> float | None:
-        """Return a micro-batch's share, or None if it needs no backward pass. Raises MetricsInvalid."""
+    def add(self, loss: Tensor, weight: Scalar, samples: int, reported: float | None = None) -> float | None:
+        """Return a micro-batch's share, or None if it needs no backward pass. Raises MetricsInvalid.
+
+        Args:
+            reported: Its part in the batch's weight among batches, if that is not `weight`.
+        """
+        if reported is not None:
+            self._reported = (self._reported or 0.0) + reported
         mean: Scalar = loss.item() if loss.is_cpu else loss.detach()
         if isinstance(weight, Tensor) and not weight.is_cpu:
             if self._may_read_late and loss.requires_grad:
@@ -323,5 +357,6 @@ class Shares:
             for name, (_, share) in zip(losses, self._losses, strict=True):
                 loss += read.pop(name) * share
             weight = check_weight("Task.loss", read.pop("weight"))
+            weight = weight and (self._reported or weight)
             self._result = BatchResult(loss / self.total if weight else 0.0, weight, self._samples, read)
         return self._result

@@ -18,7 +18,8 @@ from torch import Tensor
 from torch.utils.data import Dataset, default_collate
 
 from ripieno._shared import behaviors
-from ripieno.trainers.data.batch_collation import CPU, Collate, count_elements, load_batch, move_batch
+from ripieno._shared.pass_sizes import EVALUATION
+from ripieno.trainers.data.batch_collation import CPU, Collate, count_elements, load_batch, load_samples, move_batch
 from ripieno.trainers.data.batch_loader import BatchLoader
 from ripieno.trainers.data.class_agreement import require_same_classes
 from ripieno.trainers.data.class_labels import list_classes, read_labels
@@ -489,10 +490,33 @@ class Context:
     def _get_collate(self, split: Split) -> Collate:
         return default_collate if self.collate is default_collate else self.task._bind_split(split).collate
 
+    def locate(self, split: Split, indices: Tensor) -> tuple[Split, Tensor]:
+        """Return the split of `Task.data` that has these samples, and their indices in it."""
+        return split, indices
+
+    def load_samples(self, split: Split, indices: Tensor) -> tuple[list[Any], Collate]:
+        """Return these samples, and the function that makes a batch on the device of any of them."""
+        split, indices = self.locate(split, indices)
+        collate = self._get_collate(split)
+        return load_samples(self.dataset(split), indices), lambda samples: move_batch(collate(samples), self.device)
+
+    def count_evaluation_passes(self, samples: int) -> int:
+        """Return the length of `batches` for this many samples."""
+        return len(self._split_evaluation(torch.arange(samples))) if samples else 0
+
+    def _split_evaluation(self, indices: Tensor) -> list[Tensor]:
+        size = self.division.get_evaluation_size(self.evaluation_batch)
+        batches = indices.split(self.evaluation_batch) if self.division.is_compared(EVALUATION) else [indices]
+        return [part for batch in batches for part in batch.split(size)]
+
     def batches(self, split: Split, indices: Tensor) -> Iterator[tuple[int, Any]]:
-        """Yield (size, batch) for these samples in batches of `evaluation_batch`, or in smaller ones that fit."""
-        size = self.division.plan_evaluation(len(indices), self.evaluation_batch)
-        parts = ((part, self.run_seed) for part in torch.split(indices, size))
+        """Yield (size, batch) for these samples in batches of `evaluation_batch`, or in parts of those that fit.
+
+        A result that may depend on a batch's other samples needs `divided_evaluation`.
+        """
+        split, indices = self.locate(split, indices)
+        self.division.plan_evaluation(len(indices), self.evaluation_batch)
+        parts = ((part, self.run_seed) for part in self._split_evaluation(indices))
         for part, seed in self._read_ahead(split, parts, lambda samples: [samples]):
             yield len(part), self._load_batch(split, part, seed if self.task._compute.seed_batches else None)
 

@@ -69,9 +69,7 @@ def estimate_memory(
     capacity_bytes = (gpu_bytes if has_gpu else host_bytes) or inf
     phases, sizes = _list_phases(spec, profile, batch_size), list[int]()
     for phase in phases:  # as in `BatchDivision`
-        is_after_division = bool(sizes) and sizes[0] < phases[0].size
-        first = min(phase.size, sizes[0]) if is_after_division else phase.size
-        sizes.append(phase.fit(capacity_bytes, first, sizes[0] if sizes else inf))
+        sizes.append(phase.fit(capacity_bytes, phase.size, sizes[0] if sizes else inf))
     peaks = [phase.predict_bytes(size) for phase, size in zip(phases, sizes, strict=True)]
     peak_bytes = max(peaks, default=_count_resident_bytes(spec, profile))
     device = "GPU" if has_gpu else "machine"

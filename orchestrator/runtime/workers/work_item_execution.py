@@ -61,7 +61,7 @@ from ripieno.trainers.operations.operation_interface import Kind, Outputs
 from ripieno.trainers.rng_seeding import keep_draws_secret
 from ripieno.trainers.tasks.previous_stage_outputs import Previous
 from ripieno.trainers.tensors.safetensors_encoding import view_bytes
-from ripieno.trainers.training.batch_division import PassTooLarge
+from ripieno.trainers.training.batch_division import DivisionRefused, PassTooLarge
 from ripieno.trainers.training.worker_context import SingleItemCache
 from ripieno.trainers.user_code_exit_guard import intercept_exits, is_shutdown_request
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
@@ -164,7 +164,7 @@ def _match_error(error: BaseException) -> Failure:
     match error:
         case WorkFailed():
             return error.failure
-        case PassTooLarge():
+        case PassTooLarge() | DivisionRefused():
             return Failure(Cause.OUT_OF_MEMORY, str(error))
         case _ if device_error := find_device_error(error):
             if is_out_of_memory(device_error):

@@ -30,7 +30,7 @@ from ripieno.trainers.training.division_comparison import DivisionOutcomes, run_
 SAMPLES = 32
 DEPENDS = (
     "the loss of a batch is not the weighted mean of its parts' losses, as with in-batch negatives, a mean over each "
-    "batch's tokens, unmasked padding or random collation"
+    "batch's tokens, unmasked padding, or random numbers that mix its samples"
 )
 
 

@@ -15,8 +15,8 @@ from ripieno.trainers.merging.method_registry import ATLAS, atlas_options
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.optimizing.merge_coefficient_learning import CoefficientSettings, Keep, learn_coefficients
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.losses import compute_mean_loss
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.divided_evaluation import compute_mean_loss
 from ripieno.trainers.training.divisible_batches import load_divisible, run_divisible_backward
 from ripieno.trainers.training.epoch_batches import count_blocks, get_block
 from ripieno.trainers.training.worker_context import Context
@@ -94,9 +94,9 @@ class TrainingObjective:
         model = self.context.model(self.arguments)
         model.load({**self.base, PARAMETERS: weights})
         model.module.eval()
-        last = self.context.batches(Split.TRAIN, self.context.order(0)[-HOLDOUT_SAMPLES:])
+        last = self.context.order(0)[-HOLDOUT_SAMPLES:]
         with self.context.evaluation_mode():
-            return compute_mean_loss(self.context.task, model.module, last)
+            return compute_mean_loss(self.context, model.module, Split.TRAIN, last)
 
     def batches(self, steps: int, batch_size: int) -> Iterator[Any]:
         """Yield training batches, excluding the held-out samples if enough others remain."""

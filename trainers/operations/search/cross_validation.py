@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from statistics import fmean
 from typing import Any
@@ -35,10 +35,10 @@ class FoldContext(Context):
         return self._orders[epoch % 2].get((seed, self.fold), lambda: self.shuffled(Split.TRAIN, self.trained, seed))
 
     def batch(self, split: Split, indices: Tensor) -> Any:
-        return super().batch(Split.TRAIN, indices if split is Split.TRAIN else self.held_out[indices])
+        return super().batch(*self.locate(split, indices))
 
-    def batches(self, split: Split, indices: Tensor) -> Iterator[tuple[int, Any]]:
-        return super().batches(Split.TRAIN, self.held_out[indices])
+    def locate(self, split: Split, indices: Tensor) -> tuple[Split, Tensor]:
+        return Split.TRAIN, indices if split is Split.TRAIN else self.held_out[indices]
 
 
 def run_trial_with_folds(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
