@@ -140,6 +140,12 @@ def ray_cluster() -> Iterator[str]:
 
 
 @pytest.fixture
+def accepts_chance(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let an AutoHAS search succeed at chance level, for tests of other matters whose models learn nothing in time."""
+    monkeypatch.setattr("ripieno._shared.behaviors.fails_arbitrary_choice", lambda behavior: False)
+
+
+@pytest.fixture
 def forked_writers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fork MLflow writers from a warm process, since their imports take longer than most runs."""
     from ripieno.orchestrator.tracking import mlflow_writer_connection

@@ -126,6 +126,7 @@ def observe(verb: str, *keys: str, **fixed: Any) -> Any:
         if draw < SOAK_SHARE
     ],
 )
+@pytest.mark.usefixtures("accepts_chance")
 def test_each_option_has_an_effect_or_the_pair_is_rejected(verb: str, first: str, second: str) -> None:
     both = observe(verb, first, second)
     for key, other in ((first, second), (second, first)) if both is not None else ():

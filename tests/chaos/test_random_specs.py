@@ -29,6 +29,7 @@ FAULTS = (None, Faults(crash=0.005, back_s=1.5, lost=0.002, lost_after_s=4.0, du
 
 
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + RUNS))
+@pytest.mark.usefixtures("accepts_chance")
 def test_valid_option_combinations_run(seed: int, tmp_path: Path) -> None:
     draw = Random(f"spec {seed}")
     require_a_sound_run(draw_spec(draw, tmp_path), draw)
@@ -36,6 +37,7 @@ def test_valid_option_combinations_run(seed: int, tmp_path: Path) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + RUNS // 2))
+@pytest.mark.usefixtures("accepts_chance")
 def test_valid_option_combinations_run_on_gangs(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     draw = Random(f"gang {seed}")

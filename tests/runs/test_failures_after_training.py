@@ -72,6 +72,7 @@ def make_spec(name: str, state: Path, **more: Any) -> Spec:
 
 
 @pytest.mark.parametrize("name", ["federate", "merge", *soak_only("train, stopped early", "search", "search, autohas")])
+@pytest.mark.usefixtures("accepts_chance")
 def test_a_failed_test_evaluation_keeps_the_model_and_is_redone_on_resume(tmp_path: Path, name: str) -> None:
     BROKEN.add("test")
     failed = start(make_spec(name, tmp_path), open_pool=open_inline_pool)

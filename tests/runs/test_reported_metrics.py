@@ -116,6 +116,7 @@ def require_metrics_of_saved_model(outcome: Outcome) -> None:
 
 
 @pytest.mark.parametrize("name", [*(name for name in SPECS if name not in SELDOM), *soak_only(*SELDOM)])
+@pytest.mark.usefixtures("accepts_chance")
 def test_reported_metrics_are_those_of_the_saved_model(tmp_path: Path, name: str) -> None:
     spec = make_spec(name, tmp_path)
     outcome = start(spec, open_pool=open_inline_pool)

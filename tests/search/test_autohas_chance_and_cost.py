@@ -4,11 +4,13 @@ import re
 
 import pytest
 import torch
+from mlflow import MlflowClient
 from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
 from torch.utils.data import TensorDataset
 
 from ripieno import Task
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.search.autohas import autohas_search_definition
 from ripieno.orchestrator.search.autohas.chance_verdict import judge_against_chance
@@ -16,7 +18,9 @@ from ripieno.orchestrator.search.autohas.strategy import supernet_search
 from ripieno.orchestrator.search.strategy.chance_check import ChanceCheck
 from ripieno.orchestrator.search.verb_definition import SEARCH
 from ripieno.trainers import Context
-from tests.search.test_supernet_search import TUNED, Xor, make_spec, search
+from tests.search.test_supernet_search import TUNED, Recorder, Xor, make_spec, search
+from tests.support.digits_runs import open_inline_pool
+from tests.support.tracked_runs import sqlite_uri
 
 pytestmark = pytest.mark.integration
 
@@ -112,7 +116,8 @@ class Likelihood(Balanced):
 def run_search(task, autohas, state, top=None, **keys):
     top = {"task": f"{__name__}:{task.__name__}", **(top or {})}
     keys = {"space": {"model.width": {"choice": [8, 16]}}, "confirm": {"top": 1}, **keys}
-    return search(make_spec(state, autohas, top, workers=1, epochs=1, **keys))
+    spec = make_spec(state, autohas, top, workers=1, epochs=1, **keys)
+    return start(spec, open_pool=open_inline_pool, observers=[recorder := Recorder()]), recorder
 
 
 @pytest.mark.parametrize("is_noise", [False, True])
@@ -131,18 +136,29 @@ def run_search(task, autohas, state, top=None, **keys):
         soak(LlamaWithLabels, SUPERNET, "loss"),
     ],
 )
-def test_only_a_search_on_noise_ends_with_a_warning(task, autohas, metric, is_noise, tmp_path, monkeypatch):
+def test_only_a_search_on_noise_fails_and_it_keeps_its_model(task, autohas, metric, is_noise, tmp_path, monkeypatch):
     monkeypatch.setattr(Balanced, "is_noise", is_noise)
     outcome, recorder = run_search(task, autohas, tmp_path, metric=metric)
     (check,) = [one.result.metrics for one in recorder.results if one.work.kind == "chance_level"]
     assert "chance" in check
-    assert ("warning" in dict(outcome.rows)) == is_noise
+    assert (outcome.outcome, outcome.tags["ripieno.above_chance"]) == (
+        ("failed", "false") if is_noise else ("done", "true")
+    )
+    assert (outcome.folder / "model.safetensors").is_file()
+
+
+def test_a_search_at_chance_registers_nothing(tmp_path, monkeypatch):
+    monkeypatch.setattr(Balanced, "is_noise", True)
+    uri = sqlite_uri(tmp_path)
+    outcome, _ = run_search(Balanced, SUPERNET, tmp_path, {"tracking": {"uri": uri}}, registered_as="noise")
+    assert "chance" in outcome.reason
+    assert not MlflowClient(uri).search_model_versions()
 
 
 @pytest.mark.soak
 def test_a_metric_without_targets_raises_no_alarm(tmp_path):
     outcome, _ = run_search(Likelihood, SUPERNET, tmp_path, metric="loss")
-    assert "warning" not in dict(outcome.rows)
+    assert outcome.outcome == "done"
 
 
 @pytest.mark.soak
@@ -167,6 +183,16 @@ def test_a_supernets_gain_is_compared_with_the_retrained_models(metric, score, c
 
 
 @pytest.mark.parametrize(
+    ("score", "margin", "retrained", "expected"),
+    [(0.55, 0.15, 0.9, "unknown"), (0.51, 0.02, 0.9, "false"), (0.55, 0.15, 0.55, "false")],
+)
+def test_a_gain_that_noise_may_hide_does_not_fail_a_search(score, margin, retrained, expected, tmp_path):
+    plan = autohas_search_definition.build_settings(make_spec(tmp_path, SUPERNET)).final.plan
+    check = ChanceCheck({}, {}, metrics={"score": score, "chance": 0.5, "significant": 0.0, "margin": margin})
+    assert judge_against_chance(check, plan, retrained, is_supernet=True).above_chance == expected
+
+
+@pytest.mark.parametrize(
     ("autohas", "keys"),
     [
         ({}, {}),
@@ -177,6 +203,7 @@ def test_a_supernets_gain_is_compared_with_the_retrained_models(metric, score, c
         soak({"updates": 4, "confident": 1}, {"space": TUNED}),
     ],
 )
+@pytest.mark.usefixtures("accepts_chance")
 def test_the_stated_cost_is_what_the_search_spends(autohas, keys, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(supernet_search, "DEFAULT_STEPS", 100)
     spec = make_spec(tmp_path, autohas, epochs=0.2, **keys)

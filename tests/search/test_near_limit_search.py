@@ -81,6 +81,7 @@ def test_the_search_samples_near_the_limit_and_starts_at_the_uniformly_scaled_mo
 @pytest.mark.parametrize(
     ("task", "has_start", "sizes"), [(Stack, False, (3, 8)), (Stack, True, (1, 16)), (PretrainedStack, False, (1, 16))]
 )
+@pytest.mark.usefixtures("accepts_chance")
 def test_pretrained_weights_make_the_policy_start_by_dropping_layers(task, has_start, sizes, tmp_path):
     save_file(Stack().model(4, 16).state_dict(), file := tmp_path / "start.safetensors")
     space = {"model.depth": {"choice": [1, 2, 3, 4]}, "model.inner": {"choice": [4, 8, 16]}}

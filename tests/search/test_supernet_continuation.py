@@ -99,6 +99,7 @@ def list_learning_rates(spec, monkeypatch):
 
 
 @pytest.mark.parametrize(("length", "workers"), [("100%", 1), (200, 1), ("100%", 2)])
+@pytest.mark.usefixtures("accepts_chance")
 def test_one_schedule_spans_the_search_and_the_winners_training(length, workers, tmp_path, monkeypatch):
     schedule = {"name": "CosineAnnealingLR", "T_max": length}
     spec = make_spec(tmp_path, {"trainings": 1}, epochs=2, workers=workers, learning_rate_schedule=schedule)
@@ -192,6 +193,7 @@ def save_checkpoint(folder, width):
     return str(file)
 
 
+@pytest.mark.usefixtures("accepts_chance")
 def test_the_winner_is_a_slice_of_the_pretrained_weights(tmp_path):
     file, autohas = save_checkpoint(tmp_path, 16), {"trainings": 1, "cost": {"parameters": 60, "limit": True}}
     spec = make_spec(tmp_path, autohas, space=WIDTHS, start=file, epochs=1, optimizer={"name": "sgd", "lr": 1e-9})

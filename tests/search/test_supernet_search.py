@@ -285,6 +285,7 @@ def test_a_scripted_model_trains_the_shared_weights():
 
 
 @pytest.mark.parametrize("target", [{"parameters": 9}, {"flops": 8}])
+@pytest.mark.usefixtures("accepts_chance")
 def test_a_cost_target_outweighs_the_metric(target, tmp_path):
     _, recorder = search(make_spec(tmp_path, {"trainings": 2, "cost": {**target, "weight": 1}}, epochs=1))
     assert recorder.list_params("trial")[0]["model"]["width"] == 1
@@ -297,6 +298,7 @@ def test_batch_norm_evaluates_a_single_sample_as_a_new_layer_does():
 
 
 @pytest.mark.parametrize("variant", [{"trainings": 2}, {"updates": 5, "steps": 10, "weights": "fresh"}])
+@pytest.mark.usefixtures("accepts_chance")
 def test_no_finalist_exceeds_a_cost_limit_however_small_the_penalty(variant, tmp_path):
     cost = {"parameters": 50, "weight": 1e-6, "limit": True}
     _, recorder = search(make_spec(tmp_path, {**variant, "cost": cost}))
@@ -400,6 +402,7 @@ def test_the_examples_nested_model_arguments_are_built_as_mappings(example, argu
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("accepts_chance")
 def test_the_plan_is_what_runs_and_the_winner_is_exported_with_its_arguments(tmp_path):
     spec = make_spec(tmp_path, {"trainings": 2}, epochs=1, workers=1)
     plan = dict(SEARCH.plan(spec, LocalTask(spec)))

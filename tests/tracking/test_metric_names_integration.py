@@ -86,6 +86,7 @@ def run(state: Path, task: type[Task], sections: Mapping[str, Any]) -> Outcome:
 
 
 @pytest.mark.parametrize("verb", ["train", "asha", "autohas", "merge", "compress", "federate", "table"])
+@pytest.mark.usefixtures("accepts_chance")
 def test_renamed_metrics_give_the_same_model(verb: str, tmp_path: Path) -> None:
     named = run(tmp_path, Named, make_sections(verb, {}))
     renamed = run(tmp_path, Renamed, make_sections(verb, {"metric": "error", "mode": "max"}))

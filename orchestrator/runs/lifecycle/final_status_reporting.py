@@ -54,9 +54,14 @@ def report_outcome(
     outcome = _build_outcome(run, ending, summary, peak_memory_bytes, recorded)
     outcome = replace(outcome, total_memory_bytes=total_memory_bytes, waiting=waiting)
     if recorded is not None:
-        outcome = apply_report(outcome, recorded, run.spec.section.registered_as)
+        outcome = apply_report(outcome, recorded, _get_registered_name(run, ending))
     save_outcome(outcome)
     return outcome
+
+
+def _get_registered_name(run: OpenRun, ending: RunEnd) -> str | None:
+    """Return the name under which to register the model. A failed run keeps its model, but does not register it."""
+    return None if ending.outcome == "failed" else run.spec.section.registered_as
 
 
 def _build_final(run: OpenRun, ending: RunEnd, summary: Summary, peak_memory_bytes: int) -> FinalRecord:
@@ -74,7 +79,7 @@ def _build_final(run: OpenRun, ending: RunEnd, summary: Summary, peak_memory_byt
         get_model_files(run.spec, run.files) if ending.weights_sha256 else None,
         run.files.results if run.files.results.exists() else None,
         results.children,
-        run.spec.section.registered_as,
+        _get_registered_name(run, ending),
         tags,
         figures={**compute_run_metrics(summary, peak_memory_bytes), **ending.training_loss(summary), **results.metrics},
         measured=summary.measured,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -15,7 +14,6 @@ from ripieno.orchestrator.runtime.result_files.result_writer_interface import Fi
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
 from ripieno.orchestrator.runtime.summary.run_outcome_types import SUBJECT_ROW
 from ripieno.orchestrator.search.autohas.autohas_cost_estimate import estimate_short_runs
-from ripieno.orchestrator.search.autohas.chance_verdict import judge_against_chance
 from ripieno.orchestrator.search.autohas.strategy.autohas import Autohas, AutohasSettings, Weights
 from ripieno.orchestrator.search.autohas.strategy.model_cost_limits import ModelCosts
 from ripieno.orchestrator.search.autohas.strategy.supernet_search import SupernetSearch
@@ -94,6 +92,7 @@ def build_settings(spec: Spec) -> AutohasSettings:
             search.epochs,
             search.keep,
             behaviors.checks_autohas_against_chance(spec.behavior),
+            behaviors.fails_arbitrary_choice(spec.behavior),
         ),
         policy=policy,
         candidates=_count_candidates(search),
@@ -191,15 +190,9 @@ def write_results(
                 "samples",
             )
         )
-    caveat = ""
-    if check := autohas.final_selection.chance_check:
-        retrained = plan.to_metric(best.score)
-        verdict = judge_against_chance(check, plan, retrained, is_supernet=isinstance(autohas, SupernetSearch))
+    if verdict := autohas.judge_choice(plan):
         tags["ripieno.above_chance"] = verdict.above_chance
-        if verdict.above_chance == "false":
-            caveat = "arbitrarily: "
-            logging.getLogger("ripieno").warning("warning: %s.", verdict.text)  # the summary is not always printed
-        compared.append(("warning" if caveat else "chance level", verdict.text))
+        compared.append(("chance level", verdict.text))
     costs = autohas.table.trials[autohas.final_selection.chosen].others
     goal = "limit" if autohas.settings.costs.limit else "target"
     target_rows = [
@@ -216,7 +209,7 @@ def write_results(
         ),
         (
             "chosen",
-            f"{caveat}validation {plan.metric} {plan.to_metric(best.score):.4g}, {trained} from {origin}",
+            f"validation {plan.metric} {plan.to_metric(best.score):.4g}, {trained} from {origin}",
         ),
         ("", format_config(best.config)),
         *target_rows,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import sqrt
 from typing import Literal, NamedTuple
 
 from ripieno.orchestrator.search.strategy.chance_check import ChanceCheck
@@ -18,7 +19,11 @@ class Verdict(NamedTuple):
 
 
 def judge_against_chance(check: ChanceCheck, plan: TrialPlan, retrained: float, *, is_supernet: bool) -> Verdict:
-    """Judge a finished check. `retrained` is the chosen configuration's metric after training from scratch."""
+    """Judge a finished check. `retrained` is the chosen configuration's metric after training from scratch.
+
+    The verdict is "false" only if noise cannot explain it: even the highest plausible gain over chance is negligible
+    beside the retrained model's, or that model is no better than chance either.
+    """
     if not check.metrics or "chance" not in check.metrics:
         reason = check.failure or (
             "the check needs 64 validation samples, and a metric that compares the model's output tensor or logits "
@@ -30,14 +35,18 @@ def judge_against_chance(check: ChanceCheck, plan: TrialPlan, retrained: float, 
     where = "in the supernet" if is_supernet else "after a short run"
     comparison = f"the most likely configuration has {plan.metric} {score:.4g} {where}, and {chance:.4g} by chance"
     gain = plan.score(score) - plan.score(chance)
-    is_negligible = is_supernet and gain < MIN_SHARE * (plan.score(retrained) - plan.score(chance))
-    if check.metrics["significant"] and not is_negligible:
+    attainable = plan.score(retrained) - plan.score(chance)
+    margin = check.metrics.get("margin", 0.0)
+    is_negligible = gain + margin < MIN_SHARE * attainable
+    if check.metrics["significant"] and not (is_supernet and is_negligible):
         return Verdict("true", comparison)
+    if not is_negligible and attainable > sqrt(2) * margin:  # the difference of two measurements
+        return Verdict("unknown", f"{comparison}, on too few validation samples to tell them apart")
     subject = "the supernet" if is_supernet else "the short runs"
     option = "trainings" if is_supernet else "steps"
     return Verdict(
         "false",
-        f"{subject} learned little or nothing, so the choice is arbitrary, whatever the policy's confidence: "
+        f"{subject} learned little or nothing, so the choice is arbitrary: "
         f"{comparison}. Check the labels and the learning rate, set search.clip_norm against loss spikes, raise "
         f"search.method.autohas.{option}, or set search.method to asha",
     )

@@ -129,6 +129,7 @@ class FinalSelectionSettings:
         epochs: Length of each run.
         keep: Number of best runs whose weights are kept.
         checks_chance: The strategy adds a `ChanceCheck`.
+        fails_at_chance: The strategy fails if that check shows its choice to be arbitrary.
     """
 
     plan: TrialPlan
@@ -137,6 +138,7 @@ class FinalSelectionSettings:
     epochs: float = 1.0
     keep: int = 8
     checks_chance: bool = False
+    fails_at_chance: bool = False
 
 
 class FinalSelection(Struct, rename={"metric_error": "lacks"}):

@@ -52,7 +52,8 @@ class _Scores(NamedTuple):
 def measure_chance_level(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
     """Test a supernet with the input "weights", or repeat and test a candidate's short run. There are no outputs.
 
-    Metrics: score, chance, and significant (0 or 1). There are none if the test does not apply to the task.
+    Metrics: score, chance, significant (0 or 1), and margin, the difference that noise can explain. There are none if
+        the test does not apply to the task.
 
     Cost: two or three forward passes on GROUPS groups, or on up to MAX_GROUPS if the score is near chance.
     """
@@ -76,6 +77,7 @@ def measure_chance_level(inputs: Mapping[str, Tensors], params: Mapping[str, Jso
         "score": fmean(pair.actual for pair in scores),
         "chance": fmean(pair.chance for pair in scores),
         "significant": float(_beats_chance(scores, request.mode)),
+        "margin": _compute_margin(scores),
     }
 
 
@@ -91,8 +93,11 @@ def _load_module(request: ChanceParams, inputs: Mapping[str, Tensors], context: 
 
 def _beats_chance(scores: list[_Scores], mode: str) -> bool:
     sign = 1 if mode == "max" else -1
-    gains = [sign * (pair.actual - pair.chance) for pair in scores]
-    return fmean(gains) > STANDARD_ERRORS * stdev(gains) / sqrt(len(gains))
+    return sign * fmean(pair.actual - pair.chance for pair in scores) > _compute_margin(scores)
+
+
+def _compute_margin(scores: list[_Scores]) -> float:
+    return STANDARD_ERRORS * stdev(pair.actual - pair.chance for pair in scores) / sqrt(len(scores))
 
 
 @dataclass(slots=True)

@@ -205,6 +205,7 @@ class Autohas(PolicySearch):
             elif self._state.phase is Phase.FINAL:
                 finals = self._state.final_selection.tell(completed, self.settings.final)
                 rows.extend(row._replace(step=row.step + self._state.updates) for row in finals)
+                self._refuse_arbitrary_choice(self.settings.final)
             else:
                 self._handle_init(completed)
         if any(candidate.unscored for candidate in counted) and all(candidate.reward is None for candidate in counted):

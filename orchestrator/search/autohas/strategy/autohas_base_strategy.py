@@ -8,9 +8,10 @@ from math import exp, isfinite
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
 from ripieno.orchestrator.engine.core.messages import Model, Order
-from ripieno.orchestrator.errors import OrderRefused
+from ripieno.orchestrator.errors import OrderRefused, RunFailed
+from ripieno.orchestrator.search.autohas.chance_verdict import Verdict, judge_against_chance
 from ripieno.orchestrator.search.autohas.strategy.model_cost_limits import ModelCosts
-from ripieno.orchestrator.search.strategy.best_configuration_selection import FinalSelection
+from ripieno.orchestrator.search.strategy.best_configuration_selection import FinalSelection, FinalSelectionSettings
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
 from ripieno.orchestrator.search.strategy.trial_records import TrialTable
 
@@ -30,6 +31,7 @@ class PolicySearch(Strategy):
     """A strategy that trains a policy, and then retrains its favorites."""
 
     can_stop = True
+    has_supernet = False
 
     def steer(self, order: Order, now_s: float) -> str:
         if order.kind != "finish":
@@ -43,6 +45,20 @@ class PolicySearch(Strategy):
     @abstractmethod
     def final_selection(self) -> FinalSelection:
         """The final selection. It has no configurations until the policy updates end."""
+
+    def judge_choice(self, plan: TrialPlan) -> Verdict | None:
+        """Return the verdict on the scores that guided the policy, once the final selection and its check are done."""
+        selection = self.final_selection
+        if not selection.done or selection.chance_check is None:
+            return None
+        retrained = plan.to_metric(selection.confirmation.ranking()[0].score)
+        return judge_against_chance(selection.chance_check, plan, retrained, is_supernet=self.has_supernet)
+
+    def _refuse_arbitrary_choice(self, settings: FinalSelectionSettings) -> None:
+        """Raise RunFailed if the choice was no better than chance. The run then still saves its models."""
+        verdict = self.judge_choice(settings.plan) if settings.fails_at_chance else None
+        if verdict is not None and verdict.above_chance == "false":
+            raise RunFailed(verdict.text)
 
     @property
     def finished(self) -> bool:

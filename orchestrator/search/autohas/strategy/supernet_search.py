@@ -231,6 +231,8 @@ class SupernetSearch(PolicySearch):
     Source: Dong et al. 2020, arXiv:2006.03656. The warm-up and the cost penalty follow TuNAS, arXiv:2008.06120.
     """
 
+    has_supernet = True
+
     def __init__(self, settings: SupernetSettings, training: SyncTraining) -> None:
         self.settings, self._training, self._base = settings, training, training.settings
         self.policy = make_architecture_policy(settings.architecture, settings.policy)
@@ -258,6 +260,7 @@ class SupernetSearch(PolicySearch):
             for completed in (item for item in results if item.work.id >= state.first_final_id):
                 finals = state.final_selection.tell(completed, self.final_settings)
                 rows += [row._replace(step=row.step + self._training.state.step) for row in finals]
+                self._refuse_arbitrary_choice(self.final_settings)
             return rows
         for completed in sorted(results, key=lambda item: item.work.id):
             if completed.work.counts is Counts.QUORUM and completed.result.failure is None:
