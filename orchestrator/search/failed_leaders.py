@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.spaces.trial_score import WORST, Mode, to_score
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import Pairs
 from ripieno.orchestrator.search.strategy.trial_records import Status, Trial
@@ -34,8 +35,8 @@ def summarize_failed_leaders(leaders: Mapping[int, str]) -> Pairs:
         return []
     named = [f"trial {number} {text.rstrip('.')}" for number, text in leaders.items()]
     others = [f"so did {len(named) - SHOWN:,} more"] if len(named) > SHOWN else []
-    advice = "The chosen trial may not be the best. Fix the cause, and list the configuration in search.enqueue"
-    return [("warning", f"{'; '.join([*named[:SHOWN], *others])}. {advice}")]
+    advice = "To try again, fix the cause and list the configuration in search.enqueue"
+    return [Warn.RECOVERED.row(f"{'; '.join([*named[:SHOWN], *others])}. {advice}")]
 
 
 def tag_failed_leaders(leaders: Mapping[int, str]) -> dict[str, str]:

@@ -113,11 +113,13 @@ def build_objective_rows(
     """Return the rows of some trials."""
     state = strategy.progress
     trials = {number: state.trials[number] for number in numbers}
+    means = strategy.average_seeds(trials)
     return [
         build_trial_row(
             number,
             trial,
             strategy.settings.mode,
+            means.get(number),
             rank=ranks.get(number),
             config=trial.config,
             objectives={name: trial.measured.get(name) for name in strategy.settings.objectives},
@@ -165,7 +167,8 @@ def _summarize_confirmation(strategy: ObjectiveTrials) -> Pairs:
 
 
 def _summarize_choice(rows: Sequence[TrialRow], chosen: TrialRow, metric: str, folder: Path) -> Pairs:
-    summary = [("chosen", f"trial {chosen.trial}, {metric} {chosen.value:.4g}"), ("", format_config(chosen.config))]
+    value = f"{chosen.value:.4g}" if chosen.mean is None else f"{chosen.mean:.4g}, mean over its seeds"
+    summary = [("chosen", f"trial {chosen.trial}, {metric} {value}"), ("", format_config(chosen.config))]
     if any(folder.glob("*")):
         summary.append(("its files", f"trials/{chosen.trial} in the run's folder"))
     values = [row.value for row in rows if row.value is not None]

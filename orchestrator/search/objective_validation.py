@@ -229,6 +229,9 @@ def check_objective_search(spec: Spec) -> Iterator[Violation]:
     if search.confirmation_obstacle and search.confirm == Confirm():
         message = "warning: search.confirm has no effect, because %s. Remove it."
         logging.getLogger("ripieno").warning(message, search.confirmation_obstacle)
+    if search.confirm and not faults and search.seed_names:
+        why = f"repeats trials with other seeds, but search.space sets {search.seed_names[0]}. Remove one of them."
+        yield reject(("search", "confirm"), why, ("search", "space"))
     yield from check_earlier_search(spec, search)
     if search.advisor and current_handover.get() is None:
         yield reject(("search", "advisor"), "needs the objects of a script. Call ripieno.search or ripieno.tune there.")

@@ -16,7 +16,7 @@ from ripieno.orchestrator.runtime.result_files.result_writer_interface import Fi
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
 from ripieno.orchestrator.search.federated.trial_parameters import build_federated_settings
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
-from ripieno.orchestrator.search.strategy.trial_records import Trial, TrialTable
+from ripieno.orchestrator.search.strategy.trial_records import SeedMean, Trial, TrialTable
 from ripieno.orchestrator.spec import Search, Spec
 from ripieno.trainers.training.training_loop_options import LoopOptions, encode_options
 
@@ -94,6 +94,7 @@ def build_trial_rows(table: TrialTable, keep: int, plan: TrialPlan) -> Sequence[
             number,
             trial,
             plan.mode,
+            table.means.get(number),
             rank=ranks.get(number),
             config=configs.get(number, trial.config),
             objectives={name: trial.others.get(name) for name in plan.objectives},
@@ -104,7 +105,7 @@ def build_trial_rows(table: TrialTable, keep: int, plan: TrialPlan) -> Sequence[
     ]
 
 
-def build_trial_row(number: int, trial: Trial, mode: Mode, **fields: Any) -> TrialRow:
+def build_trial_row(number: int, trial: Trial, mode: Mode, mean: SeedMean | None, **fields: Any) -> TrialRow:
     """Return a trial's row, with the `fields` that depend on the kind of search."""
     return TrialRow(
         trial=number,
@@ -117,6 +118,7 @@ def build_trial_row(number: int, trial: Trial, mode: Mode, **fields: Any) -> Tri
         ended_s=trial.ended_s,
         points=trial.points,
         cause=trial.cause,
+        mean=None if mean is None else to_score(mean.score, mode),
         **fields,
     )
 

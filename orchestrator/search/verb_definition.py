@@ -14,7 +14,6 @@ from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.core.messages import WORKER, Json
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Domain
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space, walk_parameters
-from ripieno.orchestrator.engine.spaces.trial_score import is_clearly_worse, to_score
 from ripieno.orchestrator.runtime.models.trial_table_rows import TrialRow, format_config_value
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
@@ -86,6 +85,7 @@ def build_limits(spec: Spec) -> dict[str, Any]:
         "earlier": list_extended_trials(search),
         "method": search.method.name,
         "scope": build_scope(spec),
+        "seed_names": search.seed_names if behaviors.averages_searched_seeds(spec.behavior) else (),
     }
 
 
@@ -137,6 +137,7 @@ def _build_trials(spec: Spec) -> TrialSearch:
         started=search.start is not None,
         **build_limits(spec),
         stops=not isinstance(searcher, FullBudgetSearcher | Pbt),
+        delivers_better_trial=behaviors.delivers_better_trial(spec.behavior),
         on_workers=spec.builds_on_workers,
     )
     return TrialSearch(settings, adapt_searcher(searcher, len(settings.earlier)))
@@ -200,23 +201,8 @@ def _write_results(finished: FinishedRun) -> Results:
             *_write_table(finished, trials),
         ],
         parents=lineage.parents,
-        warnings=[*list_trial_warnings([*trials.table.trials.values()]), *_warn_of_better_trial(trials, rows)],
+        warnings=[*list_trial_warnings([*trials.table.trials.values()])],
     )
-
-
-def _warn_of_better_trial(trials: TrialSearch, rows: Sequence[TrialRow]) -> list[str]:
-    """Say if a saved trial scored clearly better than the retrained model, since only retrained ones are chosen."""
-    chosen, plan = trials.chosen, trials.settings.plan
-    best = next((row for row in rows if row.rank == 1), None)
-    if not chosen.confirmed or best is None or best.value is None:
-        return []
-    score = next((run.score for run in trials.confirmation.runs if run.weights == chosen.weights), None)
-    if score is None or not is_clearly_worse(score, to_score(best.value, plan.mode)):
-        return []
-    return [
-        f"the retrained model has the validation {plan.metric} {plan.to_metric(score):.4g}, but the saved trial "
-        f"{best.trial} has {best.value:.4g}, which may be luck. To deliver the best trial, set search.confirm to null"
-    ]
 
 
 def _find_failed_leaders(trials: TrialSearch) -> dict[int, str]:
@@ -255,6 +241,8 @@ def _describe_saved_model(spec: Spec, trials: TrialSearch) -> str:
     if trials.settings.plan.folds:
         is_refit = any(run.weights for run in trials.confirmation.runs)
         text += ", trained on all folds" if is_refit else ", in its first fold"
+    elif chosen.confirmed and all(run.weights != chosen.weights for run in trials.confirmation.runs):
+        text += ", which scored better than its retrained models"
     elif chosen.confirmed:
         text += f", retrained (the best of {seeds} runs)" if seeds > 1 else ", retrained"
     federate = spec.federate and find_federation(spec.federate, chosen.config)
@@ -276,6 +264,8 @@ def _summarize_trials(trials: TrialSearch, rows: Sequence[TrialRow], unit: str) 
     confirmation = f", and {format_amount(confirming)} to confirm{note}" if confirming else ""
     chosen, plan = trials.chosen, trials.settings.plan
     confirmed = f", mean of {trials.settings.seeds} runs from scratch" if chosen.confirmed else ""
+    if not chosen.confirmed and chosen.trial in trials.table.means:
+        confirmed = ", mean over its seeds"
     if plan.folds:
         confirmed = f", mean of {plan.folds} folds"
     ended = f"; ended by {trials.ended_by}" if trials.ended_by else ""

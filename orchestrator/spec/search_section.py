@@ -10,6 +10,7 @@ from pydantic import Field, JsonValue, field_validator, model_validator
 from pydantic.json_schema import SkipJsonSchema
 
 from ripieno.orchestrator.engine.components import SEARCHERS
+from ripieno.orchestrator.engine.spaces.search_space import Choice
 from ripieno.orchestrator.engine.spaces.space_discretization import build_config, discretize
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space, to_plain_declaration, walk_parameters
 from ripieno.orchestrator.engine.spaces.trial_score import NO_METRIC, Mode, infer_direction
@@ -28,6 +29,9 @@ DEFAULT_TRIALS, MAX_TRIALS = 27, 100_000
 UNUSED_RATE = 1e-3
 OPEN_ENDED_METHODS = ("random", "sobol", "asha", "hyperband", "median", "tpe", "gp", "cma_es", "nsga2")
 """Methods that need not know the number of trials, and so can go on until a budget is spent."""
+
+SEED_NAMES = ("seed", "random_seed", "random_state")
+"""The last parts of the names of parameters that only repeat a configuration."""
 
 
 @add_choices({**SEARCHERS, "autohas": AutohasOptions})
@@ -367,6 +371,23 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
         if self.objective and self.method.name == "pbt":
             return "pbt changes the configuration of a trial while it runs"
         return "" if self.has_metric else "the sweep has no metric"
+
+    @property
+    def seed_names(self) -> tuple[str, ...]:
+        """The parameters that repeat each configuration with several seeds, over which its scores are averaged."""
+        if self.advisor or self.method.name in ("pbt", "autohas"):
+            return ()
+        space, _ = read_space(self.space, is_flat=bool(self.command))
+        return tuple(
+            parameter.name
+            for _, parameter in walk_parameters(space)
+            if parameter.name.rpartition(".")[2].lstrip("+-").replace("-", "_") in SEED_NAMES
+            and (
+                len(domain.options) > 1
+                if isinstance(domain := parameter.domain, Choice)
+                else self.method.name == "grid"
+            )
+        )
 
     @property
     def has_metric(self) -> bool:

@@ -32,7 +32,7 @@ class SearchResult:
 
     Attributes:
         best_config: The configuration of the best trial.
-        best_value: Its value of the search's metric.
+        best_value: Its value of the search's metric, or the mean over its seeds if the space has a `seed`.
         trials: One row per trial, as in `results/trials.arrow`.
         outcome: The outcome of the run, with its name and folder.
         is_partial: The search has not finished, so these are its trials so far.
@@ -310,10 +310,11 @@ def _read_partial_result(folder: Path) -> SearchResult:
         elapsed_s = max(row.ended_s for row in trials.rows)
         reason = f"the search was {found.status} when it was read"
         outcome = Outcome(folder.name, folder, "interrupted", {}, 0, ended, "trials", elapsed_s, 1.0, reason=reason)
+    value = best.value if best.mean is None else best.mean
     tags = {**outcome.tags, "ripieno.chosen_trial": str(best.trial), "ripieno.chosen": json.dumps(best.config)}
     if not trials.has_results and isinstance(ref := trials.log.saved.get(best.trial), str):
         tags[_CHECKPOINT_TAG] = ref
-    return SearchResult(dict(best.config), best.value, trials.table, replace(outcome, tags=tags), is_partial=True)
+    return SearchResult(dict(best.config), value, trials.table, replace(outcome, tags=tags), is_partial=True)
 
 
 def _read_result(outcome: Outcome) -> SearchResult:
@@ -324,5 +325,6 @@ def _read_result(outcome: Outcome) -> SearchResult:
     if outcome.outcome != "done" or "ripieno.chosen" not in outcome.tags:
         raise RunFailed(f"the search {outcome.run} has no result: {outcome.reason or dict(outcome.rows)}")
     trials = read_stored_trials(RunFolder(outcome.folder)).table
-    value = trials["value"][int(outcome.tags["ripieno.chosen_trial"])].as_py()
+    (chosen,) = trials.slice(int(outcome.tags["ripieno.chosen_trial"]), 1).to_pylist()
+    value = chosen["value"] if chosen.get("mean") is None else chosen["mean"]
     return SearchResult(json.loads(outcome.tags["ripieno.chosen"]), value, trials, outcome)

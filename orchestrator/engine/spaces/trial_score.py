@@ -15,7 +15,7 @@ WORST = -sys.float_info.max
 """Score of a diverged or failed trial: below all others, and finite so that JSON can store it."""
 
 CLEAR_LOSS = 0.01
-"""The share of a plain alternative's score that a result may lose without a warning."""
+"""The share of a plain alternative's score that a result may lose and still be preferred."""
 
 Mode: TypeAlias = Literal["max", "min"]
 
@@ -120,5 +120,5 @@ def compute_pareto_front(scores: Mapping[int, Scores]) -> Mapping[int, Scores]:
 
 
 def is_clearly_worse(score: float, alternative: float) -> bool:
-    """Return whether a delivered result deserves a warning, given the score of its plain alternative."""
+    """Return whether a result should give way to its plain alternative."""
     return alternative > WORST and alternative - score > CLEAR_LOSS * abs(alternative)

@@ -39,6 +39,7 @@ class TrialRow:
         metrics: The latest values of the other metrics of a function or command.
         distributions, attributes, optuna, is_infeasible: For an Optuna objective; see `Trial`.
         repeats: The finalist that this trial of a function's confirmation repeats.
+        mean: If seeds are searched, the mean value of the configuration's finished trials, which then ranks them.
     """
 
     trial: int
@@ -61,6 +62,7 @@ class TrialRow:
     optuna: str = ""
     is_infeasible: bool = False
     repeats: int | None = None
+    mean: float | None = None
 
 
 def build_trial_table(rows: Sequence[TrialRow], curves: Iterable[Curve] | None = None) -> pa.Table:
@@ -69,7 +71,7 @@ def build_trial_table(rows: Sequence[TrialRow], curves: Iterable[Curve] | None =
     A `config.<name>` column is null for trials without that parameter, and holds JSON strings if its values have mixed
     types. A multi-objective search adds `objective.<name>` and `on_front`, and a function or command adds
     `metric.<name>`. `params` has the exact configuration as JSON, and an Optuna objective adds `distributions`,
-    `user_attrs`, `optuna` and `feasible`. A function's confirmation adds `repeats`.
+    `user_attrs`, `optuna` and `feasible`. A function's confirmation adds `repeats`, and searched seeds `mean`.
     """
     import pyarrow as pa  # validation imports this module, and need not wait for pyarrow
 
@@ -105,6 +107,8 @@ def build_trial_table(rows: Sequence[TrialRow], curves: Iterable[Curve] | None =
         columns["feasible"] = [not row.is_infeasible for row in rows]
     if any(row.repeats is not None for row in rows):
         columns["repeats"] = [row.repeats for row in rows]
+    if any(row.mean is not None for row in rows):
+        columns["mean"] = [row.mean for row in rows]
     return pa.table(columns)
 
 

@@ -63,9 +63,10 @@ class Brackets:
     """Promotion-based `Searcher`: a trial pauses at each rung until it ranks among the best there.
 
     Scans from the second-highest rung down for an unpromoted trial in the top floor(size/η) of its rung. If there is
-    none, starts a new trial at the lowest rung of a bracket.
-    Holds: a promoted trial was in the top floor(size/η) at that moment. Later results may displace it, so more than 1/η
-    may be promoted overall. Trials that diverged, failed or once fell behind the cutoff are never promoted.
+    none, starts a new trial at the lowest rung of a bracket. Once no more results can reach a rung, its best trial is
+    promoted in any case.
+    Holds: a promoted trial was the best or in the top floor(size/η) at that moment. Later results may displace it, so
+    more than 1/η may be promoted. Trials that diverged, failed or once fell behind the cutoff are never promoted.
     Cost: O(log n) per call plus sampling, and O(√n) to list the needed checkpoints.
     """
 
@@ -97,7 +98,10 @@ class Brackets:
                 return self._make_segment(trial, number + 1)
         proposal = self._proposals.next(state.configs, self._list_history if self._model_based else tuple)
         if proposal is None:
-            return None
+            if (place := self._find_stranded_leader()) is None:
+                return None
+            bracket, number = place
+            return self._make_segment(state.brackets[bracket][number].waiting.pop(0)[1], number + 1)
         bracket = min(range(len(self._shares)), key=lambda number: (state.sizes[number] / self._shares[number], number))
         state.sizes[bracket] += 1
         state.members.append(bracket)
@@ -128,7 +132,7 @@ class Brackets:
     @property
     def finished(self) -> bool:
         state = self.state
-        done = len(state.configs) == self._proposals.trials and not state.running
+        done = len(state.configs) == self._proposals.trials and not state.running and not self._find_stranded_leader()
         return done and not any(self._can_promote(state.brackets[bracket][rung]) for bracket, rung in self._descending)
 
     def needed(self) -> Iterable[Checkpoint]:
@@ -144,7 +148,7 @@ class Brackets:
     def _estimate_bracket_epochs(self, budgets: tuple[float, ...], share: float) -> float:
         reached = [round(self._proposals.trials * share / sum(self._shares))]
         for _ in budgets[1:]:
-            reached.append(self._divide_by_eta(reached[-1]))
+            reached.append(max(self._divide_by_eta(reached[-1]), min(reached[-1], int(self._scope.finishes_leader))))
         return sum_rung_epochs(budgets, reached)
 
     def _divide_by_eta(self, size: float) -> int:
@@ -162,6 +166,18 @@ class Brackets:
         """Return True if the best waiting trial is in the top floor(size/η)."""
         count = self._divide_by_eta(len(rung.order))
         return count > 0 and bool(rung.waiting) and rung.waiting[0] <= rung.order[count - 1]
+
+    def _find_stranded_leader(self) -> tuple[int, int] | None:
+        """Return the bracket and the lowest rung whose best trial waits for results that can no longer come."""
+        state = self.state
+        if not self._scope.finishes_leader or len(state.configs) < self._proposals.trials:
+            return None
+        busy = {state.members[trial] for trial in state.running}
+        for bracket, number in reversed(self._descending):
+            rung = state.brackets[bracket][number]
+            if bracket not in busy and rung.waiting and rung.waiting[0] == rung.order[0]:
+                return bracket, number
+        return None
 
     def _list_history(self) -> Sequence[TrialRecord]:
         """Return the results at the largest budget that has enough of them, plus all running trials."""

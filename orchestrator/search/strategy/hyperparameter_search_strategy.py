@@ -25,7 +25,7 @@ from ripieno.orchestrator.engine.core.messages import (
     WorkerAvailability,
     WorkResult,
 )
-from ripieno.orchestrator.engine.spaces.trial_score import WORST, Scores, to_score
+from ripieno.orchestrator.engine.spaces.trial_score import WORST, Scores, is_clearly_worse, to_score
 from ripieno.orchestrator.errors import OrderRefused, RunFailed
 from ripieno.orchestrator.runtime.strategy.model_evaluation import FinalEvaluation, read_split_sizes
 from ripieno.orchestrator.runtime.strategy.worker_metric_aggregation import select_hook_metrics
@@ -48,6 +48,7 @@ from ripieno.orchestrator.search.strategy.search_steering import (
     SteeredSearch,
     Steering,
 )
+from ripieno.orchestrator.search.strategy.seed_averaging import SeedGroups
 from ripieno.orchestrator.search.strategy.trial_records import Status, Trial, TrialTable, find_front
 from ripieno.orchestrator.train.strategy.worker_requests import add_gang_trainer
 
@@ -71,6 +72,7 @@ class SearchSettings(SearchLimits):
         keep: Number of trials whose best weights are kept, >= 1.
         started: Start every trial from the weights START instead of a new initialization.
         stops: The searcher stops trials early, so their number is logged.
+        delivers_better_trial: The chosen configuration's finished trial is the model if it is clearly the better one.
     """
 
     plan: TrialPlan
@@ -81,6 +83,7 @@ class SearchSettings(SearchLimits):
     keep: int = 8
     started: bool = False
     stops: bool = False
+    delivers_better_trial: bool = False
     on_workers: bool = False  # workers load the initial weights instead of the aggregator, which has no GPU
 
 
@@ -136,7 +139,8 @@ class TrialSearch(SteeredSearch):
     def __init__(self, settings: SearchSettings, searcher: Searcher) -> None:
         self.settings, self.searcher = settings, searcher
         front = find_front(settings.earlier, settings.plan.objectives)
-        self._state = State(table=TrialTable(dict(enumerate(settings.earlier)), front=front))
+        table = TrialTable(dict(enumerate(settings.earlier)), front=front, seed_names=[*settings.seed_names])
+        self._state = State(table=table)
         self._rows: list[Row] = []  # of this event batch, from outside `tell`
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
@@ -193,7 +197,10 @@ class TrialSearch(SteeredSearch):
                 state.began_s = state.now_s
                 state.phase = Phase.SEARCH
         if latest:
-            self.table.keep(self.searcher.needed(), max(self.settings.keep, self.settings.top), self.settings.top)
+            count = max(self.settings.keep, self.settings.top)
+            if self.settings.seed_names and state.phase is Phase.SEARCH:  # any trial may yet have the best mean
+                count = len(self.trials) + 1
+            self.table.keep(self.searcher.needed(), count, self.settings.top)
             rows.append(Row(state.steps, {**self._describe_progress(), **latest, "samples": samples}, frequent=True))
         rows.extend(self._advance_phase())
         if self.finished:
@@ -226,7 +233,7 @@ class TrialSearch(SteeredSearch):
         if self._state.chosen is not None:
             return self._state.chosen
         best = self.table.best(1)[0]
-        return ChosenTrial(best.trial, best.config, best.score, best.weights, confirmed=False)
+        return ChosenTrial(best.trial, best.config, self.table.get_score(best), best.weights, confirmed=False)
 
     @property
     def table(self) -> TrialTable:
@@ -443,6 +450,7 @@ class TrialSearch(SteeredSearch):
             self._check_limits()
         if state.phase is Phase.SEARCH and (self.searcher.finished or (state.ended_by and not len(state.chains))):
             state.table.close()
+            state.table.rank_by(SeedGroups(settings.seed_names).average(self.trials, self.trials))
             state.table.keep((), max(settings.keep, settings.top), settings.top)
             self._require_usable_trial()
             finalists, first = self._list_finalists(), len(settings.earlier) + (self.steering.trials or settings.trials)
@@ -491,6 +499,14 @@ class TrialSearch(SteeredSearch):
             key = "federate.local" if is_federated else "search"
             raise RunFailed(f"{reason}. Use smaller learning rates or models in search.space, or set {key}.clip_norm")
 
+    def _find_better_weights(self, trial: int, retrained: Ref) -> Ref:
+        """Return a finished trial's own weights if they clearly beat its best retraining, as they may after PBT."""
+        if not self.settings.delivers_better_trial or self.trials[trial].status is not Status.DONE:
+            return NONE
+        score = next(run.score for run in self.confirmation.runs if run.weights == retrained)
+        own = next((kept for kept in self.table.distinct(self.settings.top) if kept.trial == trial), None)
+        return own.weights if own and score is not None and is_clearly_worse(score, own.score) else NONE
+
     def _choose(self) -> Sequence[Row]:
         """Choose the candidate with the best mean score, or the best trial if none was retrained successfully."""
         state, plan, chosen = self._state, self.settings.plan, self.chosen
@@ -501,7 +517,8 @@ class TrialSearch(SteeredSearch):
         for best in state.confirmation.ranking()[:1] if not plan.folds else ():
             if best.score > WORST:
                 trial, config = state.candidates[best.candidate], dict(best.config)
-                chosen = ChosenTrial(trial, config, best.score, best.weights, confirmed=True)
+                weights = self._find_better_weights(trial, best.weights) or best.weights
+                chosen = ChosenTrial(trial, config, best.score, weights, confirmed=True)
         state.chosen, state.phase = chosen, Phase.TEST
         state.final = FinalEvaluation.start(chosen.weights, state.samples, state.steps)
         metrics = {"chosen_trial": float(chosen.trial), f"chosen_{plan.metric}": plan.to_metric(chosen.score)}

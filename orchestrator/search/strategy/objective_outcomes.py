@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from math import isfinite, nan
 
+from msgspec import structs
+
 from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.messages import Actions, Cause, Failure, Json, Row
 from ripieno.orchestrator.engine.spaces.trial_score import WORST, add_to_front, to_score
@@ -21,8 +23,9 @@ from ripieno.orchestrator.search.strategy.search_steering import (
     STOPPED_BY_ORDER,
     SteeredSearch,
 )
+from ripieno.orchestrator.search.strategy.seed_averaging import SeedGroups
 from ripieno.orchestrator.search.strategy.trial_ranking import get_rank_key, rank_trials
-from ripieno.orchestrator.search.strategy.trial_records import Status, Trial, count_causes, find_front
+from ripieno.orchestrator.search.strategy.trial_records import SeedMean, Status, Trial, count_causes, find_front
 
 MAX_UNUSABLE_TRIALS = 10  # trials that cannot start or lack the metric, before any has a value, fail the search
 
@@ -37,6 +40,7 @@ class TrialOutcomes(SteeredSearch):
     def __init__(self, settings: ObjectiveSearchSettings, searcher: Searcher) -> None:
         self.settings = settings
         self.searcher = searcher
+        self._seed_groups = SeedGroups(settings.seed_names)
         self._is_optuna = isinstance(searcher, OptunaStudy)  # its objective may report another metric than it returns
         self._state = State(dict(enumerate(settings.earlier)), front=find_front(settings.earlier, settings.objectives))
         self._state.best = next(iter(self.list_best(1)), -1)
@@ -61,9 +65,20 @@ class TrialOutcomes(SteeredSearch):
         """Return the numbers of the best trials that have ended, best first. Cost: O(trials)."""
         trials = self._state.trials if among is None else {number: self._state.trials[number] for number in among}
         finished_first = self._is_optuna or not behaviors.ranks_stopped_trials_with_finished(self.settings.behavior)
-        ranking = rank_trials(trials, count, self.settings.mode, finished_first=finished_first)
+        if means := self.average_seeds(trials):
+            trials = trials | {
+                number: structs.replace(trials[number], score=mean.score) for number, mean in means.items()
+            }
+        ranking = rank_trials(
+            trials, len(trials) if means else count, self.settings.mode, finished_first=finished_first
+        )
+        ranking.sort(key=lambda number: number in means and not means[number].is_complete)
         confirmed = [number for number in self.confirmed_scores if number in trials]
         return list(dict.fromkeys([*confirmed, *ranking]))[:count]
+
+    def average_seeds(self, numbers: Iterable[int]) -> dict[int, SeedMean]:
+        """Return the mean over its configuration's seeds for each of these trials that has finished."""
+        return self._seed_groups.average(self._state.trials, numbers)
 
     @property
     def confirmed_scores(self) -> Mapping[int, float]:
@@ -92,12 +107,15 @@ class TrialOutcomes(SteeredSearch):
 
     def _get_best_metric(self) -> dict[str, float]:
         state = self._state
-        best = state.trials.get(next(iter(self.list_best(1)), -1) if state.ended_by or self.finished else state.best)
+        number = next(iter(self.list_best(1)), -1) if state.ended_by or self.finished else state.best
+        best = state.trials.get(number)
         if best is None or best.score == WORST:
             return {}
         metrics = {f"best_{self.settings.metric}": self.to_value(best.score)}
         if means := self.confirmed_scores:
             metrics[f"chosen_{self.settings.metric}"] = self.to_value(max(means.values()))
+        elif self.finished and (mean := self.average_seeds([number]).get(number)):
+            metrics[f"chosen_{self.settings.metric}"] = self.to_value(mean.score)
         return metrics
 
     def _get_trial_metric(self, number: int) -> dict[str, float]:
@@ -210,7 +228,9 @@ class TrialOutcomes(SteeredSearch):
             self.searcher.told(number, trial.score, *trial.score_objectives(settings.objectives))
         if active.is_ending and isinstance(self.searcher, Pbt):
             self.searcher.retire(number)
-        if active.checkpoint:
+        if active.checkpoint and settings.seed_names:  # any trial may yet have the best mean
+            state.checkpoints[number] = active.checkpoint
+        elif active.checkpoint:
             saved = state.checkpoints | {number: active.checkpoint}
             kept = {
                 *self.list_best(max(settings.keep, settings.top), saved),

@@ -32,6 +32,7 @@ class SearchLimits:
         needs_majority: The run fails if most trials do.
         earlier: The trials of the search that this one extends. They count toward no limit.
         method, scope: The searcher's name and inputs, against which orders are checked.
+        seed_names: The parameters over whose values a configuration's scores are averaged.
     """
 
     budget_s: float = inf
@@ -44,6 +45,7 @@ class SearchLimits:
     earlier: Sequence[Trial] = ()
     method: str = ""
     scope: Scope | None = None
+    seed_names: Sequence[str] = ()
 
     def find_spent_budget(self, seconds: float, steps: float, gpu_s: float) -> str:
         """Describe the first budget that is used up, or return ""."""

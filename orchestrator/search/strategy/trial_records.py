@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from heapq import nsmallest
 from math import isfinite
 from sys import intern
+from typing import NamedTuple
 
 from msgspec import Struct
 
@@ -132,6 +133,18 @@ class Trial(Struct, omit_defaults=True):
         return [to_score(self.score, mode), *(self.measured[name] for name in objectives)]
 
 
+class SeedMean(NamedTuple):
+    """A configuration's mean score over its seeds. Unless it `is_complete`, some of them diverged or failed."""
+
+    is_complete: bool
+    score: float
+
+
+def drop_seeds(config: Mapping[str, Json], seed_names: Collection[str]) -> dict[str, Json]:
+    """Return the part of a configuration that the trials of all its seeds share."""
+    return {name: value for name, value in config.items() if name not in seed_names}
+
+
 def find_front(trials: Sequence[Trial], objectives: Mapping[str, Mode]) -> dict[int, Scores]:
     """Return the scores of the Pareto-optimal trials, or nothing without additional objectives."""
     scores = {number: (trial.score, *trial.score_objectives(objectives)) for number, trial in enumerate(trials)}
@@ -174,6 +187,7 @@ class TrialTable(
         leader: The trial with the best checkpoint.
         min_score: The score needed to be among the kept best.
         front: With several objectives, the scores of the Pareto-optimal trials, which rank first.
+        seed_names, means: The searched seeds, and once the search is over, the means that rank finished trials.
 
     Cost: amortized O(1) per segment.
     """
@@ -187,6 +201,8 @@ class TrialTable(
     num_evaluated: int = 0  # trials with a first result
     num_stopped_early: int = 0  # trials paused or stopped before the full budget
     front: dict[int, Scores] = {}
+    seed_names: list[str] = []
+    means: dict[int, SeedMean] = {}
 
     def begin(self, segment: Segment, now_s: float) -> TrainingSegment:
         """Mark the trial as running and return the chain that trains this segment."""
@@ -285,7 +301,7 @@ class TrialTable(
         """Return the top trials with distinct configurations."""
         best: dict[str, TrialCheckpoint] = {}
         for kept in self.best(len(self.kept)) if count else ():
-            best.setdefault(json.dumps(kept.config, sort_keys=True), kept)
+            best.setdefault(json.dumps(drop_seeds(kept.config, self.seed_names), sort_keys=True), kept)
             if len(best) == count:
                 break
         return list(best.values())
@@ -301,6 +317,16 @@ class TrialTable(
                 trial.status = Status.STOPPED
         self.prune_above = 0
 
+    def rank_by(self, means: dict[int, SeedMean]) -> None:
+        """Rank these trials by their means from now on, so that the seeds of one configuration tie."""
+        self.means = means
+        if means and (best := self.best(2)):
+            self.leader = best[0].trial
+
+    def get_score(self, kept: TrialCheckpoint) -> float:
+        """Return the score by which a checkpoint is ranked."""
+        return self.means[kept.trial].score if kept.trial in self.means else kept.score
+
     def list_live_refs(self) -> Iterator[Ref]:
         for kept in self.kept.values():
             for checkpoint in kept:
@@ -308,5 +334,7 @@ class TrialTable(
                 if checkpoint.optimizer:
                     yield checkpoint.optimizer
 
-    def _rank(self, kept: TrialCheckpoint) -> tuple[bool, float, float, int]:
-        return bool(self.front) and kept.trial not in self.front, -kept.score, -kept.epochs, kept.trial
+    def _rank(self, kept: TrialCheckpoint) -> tuple[bool, bool, float, float, int]:
+        is_dominated = bool(self.front) and kept.trial not in self.front
+        has_lost_seeds = kept.trial in self.means and not self.means[kept.trial].is_complete
+        return is_dominated, has_lost_seeds, -self.get_score(kept), -kept.epochs, kept.trial

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from ripieno.orchestrator.engine.spaces.trial_score import WORST, rank_trials, to_score
 from ripieno.orchestrator.search.methods.searcher_interface import Checkpoint, Scope, Segment
-from ripieno.orchestrator.search.methods.searchers.asha_and_hyperband import Asha
+from ripieno.orchestrator.search.methods.searchers.asha_and_hyperband import Asha, Hyperband
 from ripieno.orchestrator.search.methods.searchers.successive_halving import SuccessiveHalving
 from ripieno.orchestrator.search.methods.successive_halving_brackets import compute_rung_budgets, count_survivors
 from ripieno.testing.search_spaces import TRAINING
@@ -91,6 +91,8 @@ def test_halving_waits_for_its_rung_and_drops_diverged_trials() -> None:
     segment = next_segment(searcher)
     assert (segment.trial, segment.source, segment.end) == (1, Checkpoint(1, 1), 2)
     searcher.told(1, 0.6)
+    assert next_segment(searcher).end == 4
+    searcher.told(1, 0.7)
     assert searcher.finished
 
 
@@ -135,12 +137,20 @@ def test_asha_promotes_only_trials_that_were_among_the_best(
             super().check(segment)
             if segment.source is not None:
                 rung = {p.trial: value for p, value in self.scores.items() if p.epochs == segment.source.epochs}
-                assert len(rung) >= eta
-                assert segment.trial in rank_trials(rung)[: int(len(rung) / eta)]
+                assert len(rung) >= eta or sum(started.source is None for started in self.started) == trials
+                assert segment.trial in rank_trials(rung)[: max(1, int(len(rung) / eta))]
 
     play = Watched(Asha(scope(trials, 9), eta, 1), score_bowl, Random(seed), slots, diverge).run()
     assert len({(segment.trial, segment.end) for segment in play.started}) == len(play.started)
     assert sum(segment.source is None for segment in play.started) == trials
+
+
+@given(trials=st.integers(1, 12), seed=st.integers(0, 1000), slots=st.integers(1, 4), method=st.integers(0, 2))
+def test_the_leader_is_trained_in_full_however_few_the_trials(trials: int, seed: int, slots: int, method: int) -> None:
+    few = scope(trials, 27)
+    searcher = (Asha(few, 3, 1), Hyperband(few), SuccessiveHalving(few, 3, 1))[method]
+    play = SimulatedSearch(searcher, score_bowl, Random(seed), slots).run()
+    assert max(segment.end for segment in play.started) == 27
 
 
 def test_asha_drops_only_trials_that_could_never_be_promoted() -> None:

@@ -401,3 +401,14 @@ def test_a_search_ends_after_its_patience_without_improvement() -> None:
     best = max(trials, key=lambda number: trials[number].score)
     assert len(trials) == best + 1 + 12 < 200
     assert "12 trials" in run.trials.ended_by
+
+
+@pytest.mark.parametrize(("loss", "is_retrained"), [(0.001, True), (0.2, False)])
+def test_the_winners_own_trial_is_delivered_if_retraining_is_clearly_worse(loss: float, is_retrained: bool) -> None:
+    def metrics(work: Work) -> Mapping[str, float]:
+        return {"validation_score": by_rate(work)["validation_score"] - loss * (int(str(work.params["number"])) >= 9)}
+
+    trials = Run(settings=replace(SETTINGS, delivers_better_trial=True), metrics=metrics).go().trials
+    retrained = trials.confirmation.ranking()[0]
+    assert (trials.chosen.config, trials.chosen.score) == (retrained.config, retrained.score)
+    assert trials.chosen.weights == (retrained.weights if is_retrained else trials.table.best(1)[0].weights)

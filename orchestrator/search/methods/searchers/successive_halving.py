@@ -32,7 +32,7 @@ class SuccessiveHalving:
     Rung i trains floor(n·η^-i) trials to r·η^i epochs, resuming from their checkpoints; η is eta and r is first. A rung
     waits for all its trials, so stragglers delay it; `asha` does not wait.
     Holds: n = 27, η = 3, r = 1 gives 27, 9, 3, 1 trials at 1, 3, 9, 27 epochs, 81 epochs in total. The search ends when
-    one trial is left or the full budget is reached. Diverged and failed trials are never promoted.
+    the full budget is reached. Diverged and failed trials are never promoted.
     Source: Jamieson, Talwalkar 2016, arXiv:1502.07943. Ours: trials resume, so a rung costs r·(η^i - η^(i-1)) per
         trial.
     """
@@ -52,7 +52,7 @@ class SuccessiveHalving:
         ] = None,
     ) -> None:
         self._eta, self._proposals = eta, Proposals(scope, sample_uniform)
-        trials = self._proposals.trials
+        trials, self._finishes_leader = self._proposals.trials, scope.finishes_leader
         if first is None:
             halvings = 0
             while count_survivors(trials, eta, halvings) > 1:
@@ -84,7 +84,9 @@ class SuccessiveHalving:
     @property
     def epochs(self) -> float:
         reached = [count_survivors(self._proposals.trials, self._eta, rung) for rung in range(len(self._rungs))]
-        return sum_rung_epochs(self._rungs, [*(count for count in reached if count > 1), 1])
+        if not self._finishes_leader:
+            reached = [*(count for count in reached if count > 1), 1]
+        return sum_rung_epochs(self._rungs, reached)
 
     @property
     def finished(self) -> bool:
@@ -105,9 +107,9 @@ class SuccessiveHalving:
         return Checkpoint(trial, self._rungs[rung - 1]) if rung else None
 
     def _promote_best(self) -> None:
-        """Promote the best trials of a completed rung, unless one is left or this was the last rung."""
+        """Promote the best trials of a completed rung, unless this was the last rung."""
         state = self.state
-        if len(state.scores) == 1 or state.rung + 1 == len(self._rungs):
+        if (len(state.scores) == 1 and not self._finishes_leader) or state.rung + 1 == len(self._rungs):
             return
         best = rank_trials(state.scores)[: count_survivors(self._proposals.trials, self._eta, state.rung + 1)]
         state.waiting = sorted(trial for trial in best if state.scores[trial] > WORST)
