@@ -16,13 +16,17 @@ from ripieno.orchestrator.engine.spaces.search_space import Choice, Domain
 from ripieno.orchestrator.engine.spaces.space_parsing import walk_parameters
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.merge.merge_source_warnings import (
-    warn_about_arguments,
     warn_about_other_weights,
     warn_about_single_models,
 )
 from ripieno.orchestrator.runtime.models.model_cache import Extraction
 from ripieno.orchestrator.runtime.models.model_mismatch import describe_model_mismatch
-from ripieno.orchestrator.runtime.models.model_reference_resolution import FoundModel, SourceMissing, find_models
+from ripieno.orchestrator.runtime.models.model_reference_resolution import (
+    FoundModel,
+    SourceMissing,
+    find_models,
+    find_winner,
+)
 from ripieno.orchestrator.runtime.models.trial_arguments import report_selections, select_arguments
 from ripieno.orchestrator.spec.merge_section import ANY_ARCHITECTURE, Merge, SourceFile, SourceOrigin
 from ripieno.orchestrator.spec.top_level_schema import Spec
@@ -55,6 +59,7 @@ from ripieno.trainers.merging.model_compatibility_checks import find_base_duplic
 from ripieno.trainers.merging.per_tensor_options import require_matching_patterns
 from ripieno.trainers.merging.source_alignment import align_names, find_interface_conflicts
 from ripieno.trainers.merging.source_model_interface import Header
+from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.tasks.class_import_by_name import ImportPathError, import_object
 
 SOURCES, BASE, METHOD, PARENTS = (("merge", key) for key in ("sources", "base", "method", "parents"))
@@ -87,9 +92,14 @@ class SpecModel(NamedTuple):
 
 @dataclass(slots=True)
 class MergeInputs:
-    """The sources and base of a merge. They may be incomplete if there are `problems`."""
+    """The sources and base of a merge. They may be incomplete if there are `problems`.
+
+    Attributes:
+        unaveraged: Further sources, whose weights are not merged with others; see `SourceFile.averaged`.
+    """
 
     sources: list[SpecModel] = field(default_factory=list)
+    unaveraged: list[SpecModel] = field(default_factory=list)
     base: SpecModel | None = None
     problems: list[Violation] = field(default_factory=list)
 
@@ -104,7 +114,10 @@ def find_merge_inputs(spec: Spec) -> MergeInputs:
     merge, models = _get_section(spec), MergeInputs()
     for number, source in enumerate(merge.sources):
         for match in _expand_source((*SOURCES, number), source, models.problems):
-            models.sources.extend(_find_source(spec, (*SOURCES, number), match, models.problems))
+            found = _find_source(spec, (*SOURCES, number), match, models.problems)
+            if isinstance(match, str) and match.startswith("search:") and found:
+                found = _add_winner(spec, match, found, models)
+            (models.sources if isinstance(match, str) or match.averaged else models.unaveraged).extend(found)
     if merge.base is not None:
         for named in _find_source(spec, BASE, merge.base, models.problems):
             models.base = named
@@ -115,6 +128,30 @@ def find_merge_inputs(spec: Spec) -> MergeInputs:
         why = "has no effect, because no source is a search. Remove it."
         models.problems.append(reject(("merge", "so_far"), why, SOURCES))
     return models
+
+
+def _add_winner(spec: Spec, source: str, trials: Sequence[SpecModel], models: MergeInputs) -> Sequence[SpecModel]:
+    """Return a search's trials with its final model in the place of its own trial, or else of the last one.
+
+    If that model's weights cannot be averaged with the trials', add it to `models.unaveraged` instead.
+    """
+    merge, (keys, best) = _get_section(spec), trials[0]
+    try:
+        found = None if f"run:{best.run}" in merge.sources else find_winner(source, Path(spec.state).resolve())
+    except SourceMissing as error:
+        models.problems.append(reject(keys, f"{str(error).rstrip('.')}."))
+        return trials
+    if found is None:
+        return trials
+    winner, trial, search = found
+    is_retrained = search.autohas is None and search.retraining[0] > 0
+    others = [named for named in trials if not named.found.name.endswith(f"-trial-{trial}")]
+    if not is_retrained and len(others) < len(trials):
+        return trials
+    if merge.merges_weights and (search.start is None or winner.arguments != best.arguments):
+        models.unaveraged += [] if spec.of_files else [SpecModel(keys, winner)]  # nothing compares them without a task
+        return trials
+    return [SpecModel(keys, winner), *others][: len(trials)]
 
 
 def _may_be_search(source: str | SourceFile) -> bool:
@@ -169,8 +206,9 @@ def resolve_merge_sources(spec: Spec) -> Spec:
     defaults = _get_default_arguments(merge, models)
     base = None if models.base is None else _to_source_file(models.base.found, defaults)
     sources = [_to_source_file(named.found, defaults) for named in models.sources]
-    if _merges_weights(merge):
-        warn_about_arguments(sources, arguments)
+    sources += [
+        _to_source_file(named.found, defaults).model_copy(update={"averaged": False}) for named in models.unaveraged
+    ]
     resolved = {"sources": sources, "base": base, "model": arguments, "weights_in": None}
     return spec.model_copy(update={"merge": merge.model_copy(update=resolved)})
 
@@ -185,11 +223,7 @@ def get_common_arguments(merge: Merge, models: Iterable[SpecModel]) -> Mapping[s
 
 def _get_default_arguments(merge: Merge, models: MergeInputs) -> Mapping[str, Any]:
     """Return the arguments for models without any: the common ones for weight merging, else merge.model."""
-    return get_common_arguments(merge, models.all) if _merges_weights(merge) else merge.model
-
-
-def _merges_weights(merge: Merge) -> bool:
-    return any(name not in ANY_ARCHITECTURE for recipe in merge.method for name in recipe)
+    return get_common_arguments(merge, models.all) if merge.merges_weights else merge.model
 
 
 def _list_recipes(merge: Merge) -> Sequence[Recipe]:
@@ -397,11 +431,13 @@ def _check_models(spec: Spec, models: MergeInputs, task: Task | None) -> Iterato
     aligned = align_names([*opened[bases:], *opened[:bases]])  # the first source decides the names
     opened = [*aligned[len(models.sources) :], *aligned[: len(models.sources)]]
     yield from _check_patterns(merge, opened[0].headers)
-    weights_are_merged = _merges_weights(merge)
+    weights_are_merged = merge.merges_weights
     if weights_are_merged:
         differing = find_mismatches(opened)
         others = {str(getattr(error, "source", "")) for error in differing}
         mismatches = [*_check_arguments(merge, models, others), *_to_validation_errors(models, opened, differing)]
+        if spec.of_files and not mismatches:
+            mismatches += _check_unbuilt_arguments(merge, models)
         yield from mismatches
         if mismatches:
             return
@@ -479,13 +515,27 @@ def _check_arguments(merge: Merge, models: MergeInputs, differing: Set[str]) -> 
             yield reject(named.keys, f"{why} {fix}", ("merge", "model"))
 
 
+def _check_unbuilt_arguments(merge: Merge, models: MergeInputs) -> Iterator[Violation]:
+    """Report differing model arguments in a merge without a task, which cannot tell or undo their effect."""
+    expected = strip_freeze_patterns(get_common_arguments(merge, models.sources))
+    for named in models.sources:
+        own = expected if named.found.arguments is None else strip_freeze_patterns(named.found.arguments)
+        names = sorted(name for name in {*own, *expected} if own.get(name) != expected.get(name) and "drop" not in name)
+        if names:
+            why = (
+                f"differs from the other models in the argument {names[0]}, which may change what its weights compute. "
+                f"Set the spec's `task` key to {named.found.task or 'the Task class'}, so that they can be compared."
+            )
+            yield reject(named.keys, why, ("task",))
+
+
 def _check_against_task(
     merge: Merge, models: MergeInputs, opened: Sequence[Source], task: Task | None
 ) -> Iterator[Violation]:
     """Check that each file's tensors match the task's model."""
     if task is None:
         return
-    defaults, merges = _get_default_arguments(merge, models), _merges_weights(merge)
+    defaults, merges = _get_default_arguments(merge, models), merge.merges_weights
     for named, source in zip(models.all, opened, strict=True):
         arguments = defaults if merges or named.found.arguments is None else named.found.arguments
         if why := describe_model_mismatch(task, arguments, source):

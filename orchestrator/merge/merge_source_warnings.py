@@ -1,31 +1,17 @@
-"""Warnings about the weights and arguments that a merge takes from its sources."""
+"""Warnings about the weights that a merge takes from its sources."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 import structlog
 
 from ripieno.orchestrator.runtime.models.model_reference_resolution import FoundModel
-from ripieno.orchestrator.spec.merge_section import Merge, SourceFile
+from ripieno.orchestrator.spec.merge_section import Merge
 from ripieno.trainers.merging.io.checkpoint_layouts import is_pickle, list_weights
 from ripieno.trainers.merging.io.torch_checkpoint_reader import STATE_DICT_KEYS
 
 _log = structlog.get_logger()
-
-
-def warn_about_arguments(sources: Sequence[SourceFile], common: Mapping[str, Any]) -> None:
-    """Warn if weights are merged into a model with other arguments than they were trained with."""
-    models = [common, *(source.model or {} for source in sources)]
-    names = sorted({name for model in models for name in model})
-    differing = [name for name in names if any(model.get(name) != common.get(name) for model in models)]
-    if differing:
-        message = (
-            f"the models differ in the arguments {', '.join(differing)}. Merged weights get {dict(common)}, but a "
-            "greedy soup starts from the best source's arguments. If they change the model's outputs, use an ensemble"
-        )
-        _log.warning("source_arguments_differ", message=message)
 
 
 def warn_about_other_weights(models: Sequence[FoundModel]) -> None:

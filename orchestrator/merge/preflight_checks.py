@@ -40,11 +40,49 @@ def check_merge(spec: Spec, context: Context | None) -> Iterator[Violation]:
             origin = describe_origin(spec, "source", model.open())
             if why := find_interface_error(origin, model.arguments or merge.model, context):
                 yield reject(keys, why, ("task",))
+        yield from _check_rebuilt_members(context, sources)
+        if merge.merges_weights and sources:
+            yield from _check_other_arguments(context, spec)
         if any(ENSEMBLING_METHODS & recipe.keys() for recipe in merge.method):
             yield from _check_member_outputs(context, merge, sources)
         if any("distill" in recipe for recipe in merge.method):
             yield from _check_distillation(context)
         yield from _check_source_data(context, merge, len(sources) or merge.max_sources)
+
+
+def _check_rebuilt_members(context: Context, sources: Sequence[SpecModel]) -> Iterator[Violation]:
+    """Check that the task builds the models that a function's or command's trials have trained."""
+    from ripieno.orchestrator.merge.rebuilt_members import MemberDiffers, require_trials_model, select_doubtful
+
+    try:
+        for found in select_doubtful(named.found for named in sources):
+            require_trials_model(found, context)
+    except MemberDiffers as error:
+        yield reject(("merge", "sources"), f"cannot be used: {error}.", ("task",))
+
+
+def _check_other_arguments(context: Context, spec: Spec) -> Iterator[Violation]:
+    """Check that each source's weights compute the same with the merged model's arguments as with their own."""
+    from ripieno.orchestrator.merge.merge_input_validation import find_merge_inputs, get_common_arguments
+    from ripieno.trainers.merging.errors import OutputsDiffer
+    from ripieno.trainers.operations.merge.source_conversion import convert_source
+    from ripieno.trainers.training.checkpoint_alignment import align_checkpoint
+
+    assert spec.merge is not None
+    models = find_merge_inputs(spec)
+    common = get_common_arguments(spec.merge, models.all)
+    for keys, found in {repr(named.found.arguments): named for named in models.sources}.values():
+        if found.arguments is None or found.arguments == common:
+            continue
+        try:
+            source = found.open()
+            state = {name: source.tensor(name) for name in source.headers}
+            state = dict(align_checkpoint(state, found.arguments, context, converts=True))
+            convert_source(state, found.arguments, common, context)
+        except OutputsDiffer as error:
+            yield reject(keys, f"cannot be merged: in {found.name}, {error}", ("merge", "method"))
+        except (Exception, SystemExit):  # the model may need a worker, which repeats this check
+            continue
 
 
 def _check_member_outputs(context: Context, merge: Merge, sources: Sequence[SpecModel]) -> Iterator[Violation]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,7 @@ from ripieno.orchestrator.spec.merge_section import Parents as ParentsSection
 from ripieno.orchestrator.spec.merge_section import SourceFile
 from ripieno.orchestrator.text_formatting import format_count
 from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Full
+from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.training.training_loop_options import LoopOptions, encode_options
 
@@ -50,8 +51,21 @@ def _build_strategy(spec: Spec) -> MergeStrategy:
             negative_flips=merge.negative_flips,
             with_equal_weights=behaviors.evaluates_equal_weights(spec.behavior),
             soup_like_best_source=behaviors.builds_soup_like_best_source(spec.behavior),
+            unaveraged=[number for number, file in enumerate(files) if not file.averaged],
+            converted=_list_converted(merge, files) if behaviors.converts_merge_sources(spec.behavior) else {},
         )
     )
+
+
+def _list_converted(merge: Merge, files: Sequence[SourceFile]) -> dict[str, Mapping[str, Any]]:
+    """Return the arguments of the inputs whose weights go into a model with other arguments."""
+    inputs = {f"source.{number}": file for number, file in enumerate(files) if file.averaged}
+    inputs |= {"base": merge.base} if isinstance(merge.base, SourceFile) else {}
+    return {
+        name: file.model or {}
+        for name, file in inputs.items()
+        if merge.merges_weights and strip_freeze_patterns(file.model or {}) != strip_freeze_patterns(merge.model)
+    }
 
 
 def _build_parents(parents: ParentsSection) -> Parents:
@@ -73,9 +87,12 @@ def _get_goal(spec: Spec) -> Goal:
         return Goal("merged", 100.0, "% merged", "")
     sources = merge.max_sources
     candidates = merge.recipes + sum(sources - 1 for name, _ in merge.grid if name == "greedy_soup")
+    compared = sum(isinstance(source, SourceFile) and not source.averaged for source in merge.sources)
     trained = 0 if merge.parents is None else merge.parents.count + (merge.parents.start_epochs > 0)
     return Goal(
-        "progress", trained + sources + candidates, "models trained and evaluated" if trained else "models evaluated"
+        "progress",
+        trained + sources + compared + candidates,
+        "models trained and evaluated" if trained else "models evaluated",
     )
 
 

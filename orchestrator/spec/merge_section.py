@@ -52,6 +52,11 @@ class SourceFile(Section):
         description="name or absolute folder of the run that produced this model. It is used only to record where the "
         "model came from",
     )
+    averaged: bool = Field(
+        default=True,
+        description="if false, the model is compared with the result and joins ensembles, but its weights are not "
+        "merged with others. The run sets it for a search's winner that was retrained from other initial weights",
+    )
     origin: SourceOrigin | None = Field(
         default=None,
         description="checkpoint from which the weights in `path` were extracted. The run fills it in, and uses it "
@@ -195,11 +200,18 @@ class Merge(ByMetric, VerbSection):
         ]
 
     @property
+    def merges_weights(self) -> bool:
+        """True if some method needs sources of one architecture."""
+        return any(name not in ANY_ARCHITECTURE for recipe in self.method for name in recipe)
+
+    @property
     def max_sources(self) -> int:
-        """Number of sources before they are resolved: N for `search:RUN/top:N`, and 1 for any other."""
+        """Number of sources before they are resolved: N for `search:RUN/top:N`, and 1 for another averaged one."""
         if self.parents is not None:
             return self.parents.count
-        return sum(count_source_models(source) if isinstance(source, str) else 1 for source in self.sources)
+        return sum(
+            count_source_models(source) if isinstance(source, str) else source.averaged for source in self.sources
+        )
 
 
 def _count_auto_weights(method: str, options: dict[str, JsonValue]) -> int:

@@ -52,7 +52,7 @@ def merge(
         The run's outcome. `ripieno.load(outcome.run)` returns its model.
 
     Raises:
-        BadInput: A source or a dataset is unusable. Nothing was started.
+        BadInput: A source or a dataset is unusable, or `model` does not build a trial's model. Nothing was started.
         SpecInvalid: An option is invalid, or a checkpoint does not fit its model. Nothing was started.
         RunFailed: The run ended without a model, or could not register it.
 
@@ -78,10 +78,12 @@ def merge(
 
     from ripieno.orchestrator.engine.storage.uris import require_path
     from ripieno.orchestrator.errors import BadInput, RunFailed
+    from ripieno.orchestrator.merge.rebuilt_members import require_trials_model, select_doubtful
     from ripieno.orchestrator.runs.from_python.script_merge_sources import ScriptSources
     from ripieno.orchestrator.runs.from_python.script_task import find_collate, store_task
     from ripieno.orchestrator.runtime.models.trial_arguments import report_selections
     from ripieno.orchestrator.spec import Spec
+    from ripieno.trainers import Context, load_task
     from ripieno.trainers.tasks.factory_task import TaskFunctions
 
     if isinstance(model, nn.Module) or not callable(model):
@@ -95,7 +97,7 @@ def merge(
         found.add(source, top)
     if top is not None and not found.searches:
         raise BadInput(f"top is {top}, but no source is a search. Remove top, and list only the models to merge.")
-    report_selections(found.selections)
+    report_selections(member.selection for member in found.rebuilt if member.selection)
     if batch_size := getattr(validation, "batch_size", None):
         shared.setdefault("evaluation_batch_size", batch_size)
     optional = {"test": test, "train": train}
@@ -107,6 +109,8 @@ def merge(
     if found.entries and all(isinstance(entry, Mapping) and "model" in entry for entry in found.entries):
         section["model"] = found.entries[0]["model"]  # for a dry run on a node that cannot read the sources
     with store_task(state, functions, data) as task, delegate(Call(PYTHON_MERGE)):
+        for member in select_doubtful(found.rebuilt):
+            require_trials_model(member, Context(load_task(task), 0))
         outcome = run({**shared, "state": str(state), "task": task, "merge": section}, ray_address=ray_address)
     if outcome.outcome != "done":
         raise RunFailed(f"the merge {outcome.run} is {outcome.outcome}: {outcome.reason}")

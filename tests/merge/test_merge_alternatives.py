@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import save_file
 from structlog.testing import capture_logs
 from torch import Tensor, nn
-from torch.nn.functional import mse_loss
+from torch.nn.functional import dropout, mse_loss
 from torch.utils.data import TensorDataset
 
 from ripieno import Task, load
@@ -106,22 +106,20 @@ def test_a_meaningless_choice_is_rejected(tmp_path: Path, method: Any) -> None:
         merge(tmp_path, SIMILAR, method)
 
 
-class Shifted(Zero):
-    def model(self, shift: float = 0.0) -> nn.Module:
+class Dropping(Zero):
+    def model(self, rate: float = 0.0) -> nn.Module:
         model = super().model()
-        model.register_forward_hook(lambda module, inputs, outputs: outputs + shift)
+        model.register_forward_hook(lambda module, inputs, outputs: dropout(outputs, rate, module.training))
         return model
 
 
 @pytest.mark.parametrize("third", [10, -1])
 def test_a_greedy_soup_has_the_arguments_of_its_best_source(tmp_path: Path, third: int) -> None:
-    sources = [{"path": f"{tmp_path}/{n}.safetensors", "model": {"shift": shift}} for n, shift in enumerate([9, 0, 0])]
+    sources = [{"path": f"{tmp_path}/{n}.safetensors", "model": {"rate": rate}} for n, rate in enumerate([0.5, 0, 0])]
     members = torch.stack([10 * SIMILAR[1], SIMILAR[0], third * SIMILAR[0]])
-    with capture_logs() as logs:
-        outcome = merge(tmp_path, members, "greedy_soup", "Shifted", sources=sources)
-    assert read_manifest(outcome)["model"] == {"shift": 0}
+    outcome = merge(tmp_path, members, "greedy_soup", "Dropping", sources=sources)
+    assert read_manifest(outcome)["model"] == {"rate": 0}
     assert len(read_manifest(outcome)["members"]) == (2 if third < 0 else 1)
-    assert "source_arguments_differ" in [log["event"] for log in logs]
 
 
 class RejectsMean(Zero):

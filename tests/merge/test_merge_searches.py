@@ -278,3 +278,36 @@ def test_a_scripts_merge_loads_and_replays_after_a_move(tmp_path, monkeypatch, o
     monkeypatch.chdir(tmp_path / folder)
     torch.testing.assert_close(ripieno.load(outcome.run, state=state)(INPUTS), build_trained(5)(INPUTS))
     assert ripieno.replay(outcome.run, state=state).same
+
+
+def train_until_fitted(config):
+    torch.manual_seed(0)
+    model = build(8, getattr(nn, config["act"]))
+    optimizer = torch.optim.Adam(model.parameters(), config["lr"])
+    for _ in range(100):
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(INPUTS), DATA.tensors[1]).backward()
+        optimizer.step()
+    torch.save(model.state_dict(), ripieno.get_trial().folder / "model.pt")
+    return {"val_acc": float((model(INPUTS).argmax(1) == DATA.tensors[1]).float().mean())}
+
+
+class Misnamed(Points):
+    def model(self, classes, activation="Softmin"):
+        return build(8, getattr(nn, activation), classes)
+
+
+def test_a_member_must_be_the_model_that_its_trial_trained():
+    space = {"act": {"choice": ["Tanh"]}, "lr": {"choice": [0.05, 0.1]}}
+    result = ripieno.search(train_until_fitted, space, metric="val_acc", method="grid", **UNTRACKED)
+    merge = partial(ripieno.merge, result, validation=DATA, method=EQUAL, **UNTRACKED)
+    with pytest.raises(BadInput, match=r"act='Tanh'.*activation"):
+        merge(lambda activation=nn.Softmin: build(8, activation))
+    with pytest.raises(BadInput, match=r"accuracy.*act\b"):
+        merge(lambda: build(8, nn.Softmin))
+    assert not [*Path("runs/_tasks").iterdir()]
+    section = {"sources": ["search:last"], "method": EQUAL, "model": {"classes": 3}}
+    with pytest.raises(SpecInvalid, match=r"act='Tanh'.*activation"):
+        check({"task": f"{__name__}:Misnamed", "merge": section, **UNTRACKED})
+    outcome = merge(lambda activation=nn.Tanh, classes=3: build(8, activation, classes))  # its default is right
+    assert outcome.metrics["validation_accuracy"] == pytest.approx(result.best_value)

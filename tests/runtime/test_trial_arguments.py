@@ -59,4 +59,16 @@ def test_a_default_beside_an_unused_entry_is_reported_once():
     assert (selection.taken, selection.defaults, selection.unused) == (("width",), ("heads", "eps"), ("n_heads",))
     with capture_logs() as logs:
         report_selections([selection, selection])
-    assert [log["log_level"] for log in logs if "n_heads" in log["message"]] == ["warning"]
+    assert [log["log_level"] for log in logs if "n_heads" in log["message"]] == ["info"]
+
+
+@pytest.mark.parametrize(
+    ("entries", "rivals"),
+    [
+        ({"n_heads": 4}, (("n_heads", "heads"), ("n_heads", "eps"))),
+        ({"epsilon_norm": 0.1}, (("epsilon_norm", "eps"),)),
+        ({"lr": 0.1, "batch_size": 8, "num_epochs": 3, "optimizer": {"rho": 0.9}, "tokenizer": "bpe"}, ()),
+    ],
+)
+def test_only_an_entry_of_a_defaults_kind_may_be_meant_for_it(entries, rivals):
+    assert select_arguments(build, {"width": 8, **entries}, {}).rivals == rivals

@@ -221,3 +221,17 @@ class DiskTooSmall(MergeError):
             f"the merge needs {needed} in {self.folder}, but only {free} is available. Free up disk space or use "
             "another folder."
         )
+
+
+class OutputsDiffer(MergeError):
+    """A source's weights compute other outputs with the merged model's arguments than with their `own`."""
+
+    def __init__(self, own: dict[str, object], merged: dict[str, object]) -> None:
+        super().__init__(own, merged)
+        self.own, self.merged = own, merged
+
+    def __str__(self) -> str:
+        return (
+            f"the weights were trained with the model arguments {self.own}, and compute other outputs with those of "
+            f"the merged model, {self.merged}. Set merge.method to ensemble, or merge only models with equal arguments."
+        )

@@ -12,6 +12,7 @@ import torch
 from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.hooks.step_hooks import initialize_weights
 from ripieno.trainers.models.reserved_kwarg_names import COVERING
+from ripieno.trainers.operations.merge.source_conversion import convert_base, convert_source
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.operations.search.supernet_transfer import load_pretrained_supernet
 from ripieno.trainers.optimizing.functional_optimizer import Stepper, is_elementwise
@@ -36,16 +37,22 @@ class InitParams(msgspec.Struct, frozen=True):
         optimizer: The optimizer's name and options. None omits the optimizer state.
         splits: The splits to count.
         source: The input "given" is a merge source, so `Task.start` is not applied.
+        merged_model: The merged model's arguments, if they differ from this source's.
+        base_model: The arguments with which this base of a merge was trained, if they differ from `model`.
     """
 
     model: dict[str, Any] | None
     optimizer: dict[str, Any] | None = None
     splits: tuple[Split, ...] = tuple(Split)
     source: bool = False
+    merged_model: dict[str, Any] | None = None
+    base_model: dict[str, Any] | None = None
 
 
 def initialize(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
     """Output "weights", as built by `torch.manual_seed(seed); task.model(…)`, and the initial "optimizer" state.
+
+    A source whose weights must change to suit `merged_model` has the further output "converted".
 
     Optional inputs:
         given: A pretrained state dict to take the weights from; see `align_checkpoint` and `Task.start`.
@@ -55,7 +62,7 @@ def initialize(inputs: Mapping[str, Tensors], params: Mapping[str, Json], contex
 
     Raises:
         ModelUnsupported: Also if the weights cannot be saved and reloaded.
-        OptimizerInvalid, DataInvalid, WeightsMismatch.
+        OptimizerInvalid, DataInvalid, WeightsMismatch, OutputsDiffer.
     """
     request = msgspec.convert(params, InitParams)
     samples = {f"{split}_samples": float(context.samples(split)) for split in request.splits}
@@ -82,6 +89,8 @@ def initialize(inputs: Mapping[str, Tensors], params: Mapping[str, Json], contex
     if "given" in inputs and COVERING not in request.model:
         converts = request.source or not has_custom_start(context.task)
         inputs = {"given": align_checkpoint(inputs["given"], request.model, context, converts=converts)}
+    if request.base_model is not None:
+        inputs = {"given": convert_base(inputs["given"], request.base_model, request.model, context)}
     if context.task._compute.shards_weights:
         weights = stream_initial_weights(request.model, inputs.get("given"), context)
     elif "given" not in inputs:
@@ -97,6 +106,11 @@ def initialize(inputs: Mapping[str, Tensors], params: Mapping[str, Json], contex
         weights = initialize_weights(request.model, weights, split, context)
     context.require_keepable(request.model, weights)
     outputs = {"weights": weights}
+    if request.merged_model is not None:
+        del layout  # its model need not stay in memory beside the merged one
+        state = convert_source(inputs["given"], request.model, request.merged_model, context)
+        if state is not inputs["given"]:
+            outputs["converted"] = context.outline(request.merged_model).layout.flatten_state(state)
     if request.optimizer is not None:
         outputs["optimizer"] = _make_first_state(request.model, request.optimizer, context)
     release_freed_memory()

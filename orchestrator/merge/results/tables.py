@@ -15,7 +15,7 @@ import pyarrow as pa
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
 from ripieno.orchestrator.engine.core.messages import GIVEN, Ref
-from ripieno.orchestrator.engine.spaces.trial_score import Mode, is_clearly_worse, to_score
+from ripieno.orchestrator.engine.spaces.trial_score import Mode, to_score
 from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.merge.results.charts import chart_candidates, chart_cosines
 from ripieno.orchestrator.merge.results.chosen_method import CHOSEN_ROW, SOURCE_ROW
@@ -23,7 +23,7 @@ from ripieno.orchestrator.merge.strategy.best_merge_selection import MergeStrate
 from ripieno.orchestrator.merge.strategy.candidate_model import ENSEMBLING_METHODS, MergeEntry
 from ripieno.orchestrator.merge.strategy.merge_settings import NEGATIVE_FLIPS
 from ripieno.orchestrator.merge.strategy.model_similarity_diagnostics import AFTER, BEFORE, COSINES
-from ripieno.orchestrator.runtime.models.model_reference_resolution import MLFLOW
+from ripieno.orchestrator.runtime.models.model_reference_resolution import MLFLOW, WINNER
 from ripieno.orchestrator.runtime.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.runtime.result_files.model_lineage import Lineage, LocatedRun, build_lineage
 from ripieno.orchestrator.runtime.result_files.png_charts import draw_charts
@@ -85,18 +85,7 @@ def write_results(finished: FinishedRun) -> Results:
     write_durably(folder / "merge.json", [json.dumps(manifest, indent=1).encode()])
     lineage = find_source_lineage(finished)
     printed = _summarize(rows, strategy, selection, flips)
-    warnings = _warn_of_worse_result(chosen, source, selection)
-    return Results(tags=lineage.tags, rows=printed, parents=lineage.parents, warnings=warnings)
-
-
-def _warn_of_worse_result(chosen: MergeEntry, source: MergeEntry, selection: SelectionMetric) -> list[str]:
-    ours, plain = (entry.value(selection.metric) for entry in (chosen, source))
-    if not is_clearly_worse(selection.score(ours), selection.score(plain)):
-        return []
-    return [
-        f"the merged model has the validation {selection.metric} {ours:.4g}, but {source.label} alone has {plain:.4g}. "
-        "Use that model, or try another merge.method"
-    ]
+    return Results(tags=lineage.tags, rows=printed, parents=lineage.parents)
 
 
 def find_source_lineage(run: LocatedRun) -> Lineage:
@@ -167,7 +156,7 @@ def _summarize(
         *_describe_flips(flips),
         *_suggest_equal_weights(strategy, chosen),
         *_describe_cost(chosen),
-        ("verdict", _format_verdict(strategy, source, chosen, selection)),
+        ("verdict", _format_verdict(strategy, source, chosen, selection) + _mention_winners(strategy, selection)),
     ]
 
 
@@ -182,12 +171,20 @@ def _format_verdict(strategy: MergeStrategy, source: MergeEntry, chosen: MergeEn
         return "no merged model is better on held-out validation data, so the result is the best source"
     if chosen.recipe == "greedy_soup" and len(chosen.members) == 1:
         return _describe_single_soup(strategy, chosen)
-    comparison = "better than" if strategy.is_better else "no better than"
+    score = strategy.settings.score
+    is_worse = score(chosen.selection_metrics) < score(source.selection_metrics)
+    comparison = "better than" if strategy.is_better else "worse than" if is_worse else "no better than"
     ours = format_metric(f"validation {selection.metric}", chosen.value(selection.metric))
     if chosen.cross_fitted:
         ours += f" {OUT_OF_FOLD}"
     theirs = format_number(source.value(selection.metric))
     return f"the merged model is {comparison} the best source: {ours}, against {theirs}"
+
+
+def _mention_winners(strategy: MergeStrategy, selection: SelectionMetric) -> str:
+    """Return the end of the verdict, with the score of each search's winner among the sources."""
+    winners = (source for source in strategy.sources if source.label.endswith(f"/{WINNER}"))
+    return "".join(f"; {winner.label} has {format_number(winner.value(selection.metric))}" for winner in winners)
 
 
 def _describe_single_soup(strategy: MergeStrategy, soup: MergeEntry) -> str:

@@ -231,7 +231,7 @@ class MergeStrategy(Strategy):
         refs = {*state.diagnostics.list_live_refs(), *state.sources.list_live_refs(self.settings)}
         for entry in (*self.sources, *state.candidates):
             if not self._is_stale(entry):
-                refs.update((entry.weights, entry.predictions))
+                refs.update((entry.weights, entry.converted, entry.predictions))
                 refs.update(entry.evaluation.refs() if entry.evaluation is not None else ())
         return refs - {NONE}
 
@@ -339,11 +339,13 @@ class MergeStrategy(Strategy):
         if self._soup_place is None:
             return
         if state.soup is None:
-            state.soup = GreedySoup.begin({number: self._score(entry) for number, entry in enumerate(self.sources)})
-            number = self._find_or_add_soup(state.soup.members)
-            state.candidates[number].copy_results_from(self.sources[state.soup.members[0]])
-            state.num_evaluated += 1
-            self._compare(number)
+            averaged = (number for number in range(len(self.sources)) if number not in self.settings.unaveraged)
+            state.soup = GreedySoup.begin({number: self._score(self.sources[number]) for number in averaged})
+            for source in dict.fromkeys((state.best_source, state.soup.members[0])):  # the best may not be averaged
+                number = self._find_or_add_soup([source])
+                state.candidates[number].copy_results_from(self.sources[source])
+                state.num_evaluated += 1
+                self._compare(number)
         while (members := state.soup.next) is not None:
             number = self._find_or_add_soup(members)
             entry = state.candidates[number]
@@ -475,7 +477,7 @@ class MergeStrategy(Strategy):
         assert self.best_source is not None
         assert self.chosen is not None
         state.diagnostics = MergeDiagnostics.begin(self.sources, base, self.best_source, self.chosen, samples)
-        if self.settings.with_equal_weights and len(self.sources) > 1:
+        if self.settings.with_equal_weights and len(self.sources) - len(self.settings.unaveraged) > 1:
             self._queue_equal_weights(self.chosen)
         self._release_models()
         return ()
@@ -499,7 +501,7 @@ class MergeStrategy(Strategy):
             return
         tested = [self.chosen, *self.alternatives.values()]
         for entry in (*self.sources, *self.state.candidates):
-            entry.predictions = NONE
+            entry.predictions = entry.converted = NONE
             if not any(entry is other for other in tested):
                 entry.weights = NONE
 

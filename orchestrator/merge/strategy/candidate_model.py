@@ -53,6 +53,7 @@ class MergeEntry(Struct, rename={"requested": "asked"}):
             and "best_source" operations.
         speculative: It is evaluated ahead of time and may never be needed.
         is_baseline: It is evaluated only for comparison with the chosen candidate.
+        converted: A source's weights for the merged model's arguments, if they differ from `weights`.
         predicting: A source's `predictions` have been requested, for an ensemble.
     """
 
@@ -74,6 +75,7 @@ class MergeEntry(Struct, rename={"requested": "asked"}):
     predicting: bool = False
     predictions: Ref = NONE
     is_baseline: bool = False
+    converted: Ref = NONE
 
     @property
     def has_equal_weights(self) -> bool:
@@ -166,6 +168,8 @@ def _make_merged_entry(
     settings: MergeSettings, sources: Sequence[MergeEntry], choice: MethodChoice, members: list[int]
 ) -> MergeEntry:
     arguments: Mapping[str, Any] = settings.model
+    if choice.recipe not in (*ENSEMBLING_METHODS, "best_source", "greedy_soup"):
+        members = [member for member in members if member not in settings.unaveraged]
     if choice.recipe == "ensemble":
         arguments = {MEMBERS: [sources[member].arguments for member in members]}
     label = format_method_label(choice.recipe, choice.options)
@@ -186,6 +190,8 @@ def _choose_soup_arguments(
     best = sources[members[0]].arguments
     if len(members) == 1:
         return best
+    if any(sources[member].converted for member in members):
+        return settings.model
     inherited = sources[0].arguments.items()
     return best | {name: value for name, value in settings.model.items() if (name, value) not in inherited}
 
@@ -204,6 +210,7 @@ def build_merge_request(
         return entry.recipe, inputs, {"members": [source.arguments for source in sources], **selection, **options}
     if entry.recipe == "ensemble":
         return "ensemble", inputs, {"members": entry.arguments[MEMBERS], "options": entry.options, "cross_fit": True}
+    inputs = {f"source.{number}": source.converted or source.weights for number, source in enumerate(members)}
     if base:
         inputs["base"] = base
     params = {"options": entry.options, "sources": len(members), "model": entry.arguments}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import nan
 from typing import Any
@@ -73,6 +73,8 @@ class MergeSettings:
             limit.
         with_equal_weights: Evaluate the sources with equal weights too, even if no method asks for that.
         soup_like_best_source: A greedy soup gets the best source's model arguments.
+        unaveraged: The indices of the sources whose weights are not merged with others.
+        converted: The arguments of the inputs, such as "source.0" or "base", that differ from `model`.
     """
 
     methods: Sequence[MethodChoice]
@@ -87,6 +89,8 @@ class MergeSettings:
     negative_flips: float | None = None
     with_equal_weights: bool = False
     soup_like_best_source: bool = False
+    unaveraged: Collection[int] = ()
+    converted: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
     def score(self, metrics: Mapping[str, float]) -> float:
         """Return the score of these metrics; WORST if the metric is missing or not finite.

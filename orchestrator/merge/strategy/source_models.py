@@ -82,7 +82,8 @@ class Sources(Struct, rename={"num_work_items": "works", "requested": "asked", "
         elif name == "base":
             self.base = weights
         else:
-            self.entries[int(name.partition(".")[2])].weights = weights
+            entry = self.entries[int(name.partition(".")[2])]
+            entry.weights, entry.converted = weights, completed.result.outputs.get("converted", NONE)
         self.done += 1
         if self.done == self.num_work_items:
             self._advance_step(settings)
@@ -115,12 +116,11 @@ class Sources(Struct, rename={"num_work_items": "works", "requested": "asked", "
         parents = settings.parents
         if parents is None:
             number -= settings.with_base
-            if number < 0:
-                return MergeRequest(
-                    "base", "init", {"given": Ref(f"{GIVEN}base")}, {"model": settings.model, "source": True}
-                )
-            name, model = f"source.{number}", self.entries[number].arguments
-            return MergeRequest(name, "init", {"given": Ref(GIVEN + name)}, {"model": model, "source": True})
+            name = "base" if number < 0 else f"source.{number}"
+            params = {"model": settings.model if number < 0 else self.entries[number].arguments, "source": True}
+            if name in settings.converted:
+                params |= {"base_model": settings.converted[name]} if number < 0 else {"merged_model": settings.model}
+            return MergeRequest(name, "init", {"given": Ref(GIVEN + name)}, params)
         if self.step is Step.TAKE:
             return MergeRequest("start", "init", {}, {"model": settings.model})
         if self.step is Step.BASE:

@@ -13,10 +13,19 @@ from ripieno.orchestrator.engine.core.objective_function_trial_requests import P
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.runs.lifecycle.advisor_attachment import read_given_bytes
-from ripieno.orchestrator.runtime.models.model_reference_resolution import SEARCH_REFERENCE, extract_checkpoint
+from ripieno.orchestrator.runtime.models.model_reference_resolution import (
+    SEARCH_REFERENCE,
+    FoundModel,
+    extract_checkpoint,
+)
 from ripieno.orchestrator.runtime.models.stored_trials import read_search_spec
-from ripieno.orchestrator.runtime.models.trial_arguments import Selection, select_arguments
-from ripieno.orchestrator.runtime.models.trial_checkpoints import TrialCheckpoint, find_search, list_best_trials
+from ripieno.orchestrator.runtime.models.trial_arguments import select_arguments
+from ripieno.orchestrator.runtime.models.trial_checkpoints import (
+    TrialCheckpoint,
+    find_search,
+    list_best_trials,
+    select_numbers,
+)
 from ripieno.orchestrator.runtime.models.trial_labels import mark_labels, read_options
 from ripieno.orchestrator.search.trials.python_values import DecodingObjective, PythonValues
 from ripieno.trainers.tasks.factory_task import identify_argument
@@ -29,7 +38,7 @@ class ScriptSources:
     Attributes:
         entries: The value of `merge.sources`.
         searches: The searches whose best trials were added.
-        selections: The arguments of each trial's model.
+        rebuilt: The trials' models, with the arguments that were selected for them.
         originals: See `TaskFunctions`.
     """
 
@@ -39,7 +48,7 @@ class ScriptSources:
     so_far: bool = False
     entries: list[Any] = field(default_factory=list)
     searches: list[RunFolder] = field(default_factory=list)
-    selections: list[Selection] = field(default_factory=list)
+    rebuilt: list[FoundModel] = field(default_factory=list)
     originals: dict[str, Any] = field(default_factory=dict)
     _labels: PythonValues = field(default_factory=PythonValues)
 
@@ -56,7 +65,8 @@ class ScriptSources:
         elif hasattr(source, "checkpoint") and hasattr(source, "config"):
             folder = Path(source.checkpoint.path if source.checkpoint else source.path)
             run = next((parent for parent in folder.parents if RunFolder(parent).journal.exists()), "")
-            self._add_trial(TrialCheckpoint(str(folder), folder, source.config), str(run))
+            scores = select_numbers(getattr(source, "metrics", None) or {})
+            self._add_trial(TrialCheckpoint(str(folder), folder, source.config, scores=scores), str(run))
         elif isinstance(source, Mapping) and "path" in source:
             arguments = {"model": self._encode(source["model"])} if source.get("model") else {}
             self.entries.append({**source, "path": os.fspath(source["path"]), **arguments})
@@ -103,9 +113,9 @@ class ScriptSources:
 
     def _add_trial(self, trial: TrialCheckpoint, run: str) -> None:
         selection = select_arguments(self.factory, trial.config, {})
-        self.selections.append(selection)
         arguments = self._encode(selection.arguments)
-        extract_checkpoint(trial.name, trial.folder, self.weights_in)  # fails before any data is pickled
+        found = extract_checkpoint(trial.name, trial.folder, self.weights_in)  # fails before any data is pickled
+        self.rebuilt.append(found._replace(arguments=arguments, selection=selection, scores=trial.scores))
         self.entries.append({"path": str(trial.folder), "name": trial.name, "model": arguments, "run": run})
 
     def _encode(self, arguments: Mapping[str, Any]) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset,
 from ripieno.orchestrator.engine.storage.run_folder import SCRIPT_TASKS
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.merge.rebuilt_members import MemberDiffers
 from ripieno.orchestrator.search.trials.objective_pickling import dump_bytes, dump_text
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers.tasks.factory_task import TaskFunctions
@@ -59,7 +60,7 @@ def store_task(state: Path, functions: TaskFunctions, data: Mapping[str, Any]) -
     sys.path.append(str(folder))
     try:
         yield f"{name}:ScriptTask"
-    except SpecInvalid:
+    except (SpecInvalid, MemberDiffers):
         rmtree(folder, ignore_errors=True)
         raise
     finally:

@@ -30,6 +30,8 @@ from ripieno.orchestrator.runtime.models.trial_arguments import Selection
 from ripieno.orchestrator.runtime.models.trial_checkpoints import SO_FAR_FIX, find_search, list_best_trials
 from ripieno.orchestrator.runtime.models.trial_labels import mark_labels, read_options
 from ripieno.orchestrator.runtime.summary.model_hash_verification import ModelFileChanged, verify_model_file
+from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 from ripieno.trainers import TrainersError
 from ripieno.trainers.errors import DataInvalid
@@ -47,6 +49,9 @@ from ripieno.trainers.weights.model_description import ModelDescription, read_de
 
 MLFLOW = "mlflow:"
 """Prefix of a reference to an MLflow run."""
+
+WINNER = "winner"
+"""The last part of the name of a search's final model among a merge's sources."""
 
 FORMS = (
     "run:RUN, search:RUN/top:N, start:RUN, mlflow:RUN_ID, models:/NAME@ALIAS, hf:OWNER/NAME, a .safetensors file, or a "
@@ -79,6 +84,7 @@ class FoundModel(NamedTuple):
         config: The configuration of the function's or command's trial that saved it.
         selection: The way in which a merge took `arguments` from `config`.
         extraction: The origin of weights that were looked for in a checkpoint; see `extract_checkpoint`.
+        scores: The metrics that the trial of `config` reported.
     """
 
     name: str
@@ -90,6 +96,7 @@ class FoundModel(NamedTuple):
     config: Mapping[str, Any] | None = None
     selection: Selection | None = None
     extraction: Extraction | None = None
+    scores: Mapping[str, float] = {}
 
     def open(self, base: Source | None = None) -> Source:
         """Open the model, applying an adapter or signature to `base`. Raises SourceInvalid."""
@@ -247,7 +254,7 @@ def _find_trial_models(
             )
         return [
             extract_checkpoint(trial.name, trial.folder, weights_in)._replace(
-                run=run, config=mark_labels(trial.config, options)
+                run=run, config=mark_labels(trial.config, options), scores=trial.scores
             )
             for trial in trials
         ]
@@ -265,6 +272,25 @@ def _find_trial_models(
         for file in (model / RESIDUAL, model / CHANGES) if model.is_dir() else (model,):
             _require_unmodified(source, files, file)
     return [_read_metadata(f"{files.run}/{model.stem}", model, run) for model in best]
+
+
+def find_winner(source: str, state: Path) -> tuple[FoundModel, int, Search] | None:
+    """Return the final model of a valid `search:` reference, with its trial and the search's settings, if it has one.
+
+    Raises:
+        SourceMissing: The model's file was changed or cannot be read.
+    """
+    match = SEARCH_REFERENCE.fullmatch(source.removeprefix("search:"))
+    assert match is not None
+    files = find_search(state, match["run"])
+    outcome = load_outcome(files.path) if files.model.is_file() else None
+    if outcome is None or (trial := outcome.tags.get("ripieno.chosen_trial")) is None:
+        return None
+    search = read_search_spec(files).search
+    assert search is not None
+    _require_unmodified(source, files, files.model)
+    run = files.run if files.state.resolve() == state.resolve() else str(files.path)
+    return _read_metadata(f"{files.run}/{WINNER}", files.model, run), int(trial), search
 
 
 def _list_trial_models(folder: Path) -> list[Path]:

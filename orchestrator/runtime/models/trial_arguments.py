@@ -6,6 +6,7 @@ import inspect
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
+from numbers import Integral, Real
 from typing import Any, NamedTuple
 
 import structlog
@@ -24,6 +25,13 @@ MODEL_GROUP = re.compile(r"(^|[._])(model|net|arch|backbone|encoder|decoder)", r
 TRAINING_OPTIONS = ("lr", "eps", "epsilon", "momentum", "alpha", "beta", "betas", "gamma", "weight_decay")
 """Names that optimizers use too. Among nested groups, only a MODEL_GROUP provides them."""
 
+RUN_ENTRY = re.compile(
+    r"(^|[._])(lr|learning_rate|momentum|betas?\d?|weight_decay|wd|l2|nesterov|batch|bs|epochs?|steps|iterations|warmup|"
+    r"patience|clip|seed|workers|device|gpus?|dir|path|data|dataset|augment\w*|smoothing)($|[._])",
+    re.IGNORECASE,
+)
+"""Entries that describe a trial's training or its surroundings, and so are not meant for its model."""
+
 _log = structlog.get_logger()
 
 
@@ -34,12 +42,16 @@ class Selection(NamedTuple):
         taken: The paths of the configuration's entries that are among them.
         defaults: The parameters that keep their defaults.
         unused: The paths of the other entries.
+        unexplained: The values of those among them that may describe the model, by path.
+        rivals: The pairs of such an entry and a parameter whose default it could be meant to replace.
     """
 
     arguments: dict[str, Any]
     taken: tuple[str, ...]
     defaults: tuple[str, ...]
     unused: tuple[str, ...]
+    unexplained: dict[str, Any]
+    rivals: tuple[tuple[str, str], ...]
 
 
 def select_arguments(factory: Callable[..., Any], config: Mapping[str, Any], fixed: Mapping[str, Any]) -> Selection:
@@ -78,19 +90,40 @@ def select_arguments(factory: Callable[..., Any], config: Mapping[str, Any], fix
     prefixes = tuple(f"{path}." for path in [*paths.values(), *whole])
     takes_all = any(name not in config for name in whole)
     taken = tuple(path for path in leaves if takes_all or f"{path}.".startswith(prefixes))
-    return Selection(arguments, taken, tuple(defaults), tuple(path for path in leaves if path not in taken))
+    unused = tuple(path for path in leaves if path not in taken)
+    unexplained = {
+        path: entries[path]
+        for path in unused
+        if not (TRAINING_GROUP.search(path) or RUN_ENTRY.search(path) or path.rpartition(".")[2] in explicit)
+    }
+    rivals = tuple(
+        (path, name)
+        for path, value in unexplained.items()
+        for name in defaults
+        if _may_replace(value, named[name].default)
+    )
+    return Selection(arguments, taken, tuple(defaults), unused, unexplained, rivals)
+
+
+def _may_replace(value: Any, default: Any) -> bool:
+    """Return whether a value is of a default's kind and differs from it. A string may stand for any object."""
+    if value is None or default is None:
+        return value is not default
+    kind, expected = (
+        next((kind for kind in (bool, Integral, Real, str) if isinstance(item, kind)), object)
+        for item in (value, default)
+    )
+    if object in (kind, expected):
+        return {kind, expected} <= {str, object} and value is not default
+    return (kind is expected or (kind, expected) == (Integral, Real)) and bool(value != default)
 
 
 def report_selections(selections: Iterable[Selection]) -> None:
-    """Log where the arguments come from, as a warning if an unused entry may be meant for a default."""
+    """Log where the arguments come from."""
     for taken, defaults, unused in dict.fromkeys((item.taken, item.defaults, item.unused) for item in selections):
         parts = {"model arguments from the trials": taken, "defaults used": defaults, "entries not used": unused}
         message = "; ".join(f"{title}: {', '.join(names) or 'none'}" for title, names in parts.items())
-        if defaults and unused:
-            message += ". If the model needs one of those entries, give its parameter the same name"
-            _log.warning("model_defaults_used", message=message)
-        else:
-            _log.info("model_arguments_selected", message=message)
+        _log.info("model_arguments_selected", message=message)
 
 
 def _list_keywords(entries: Mapping[str, Any]) -> dict[str, str]:

@@ -48,12 +48,14 @@ class TrialCheckpoint(NamedTuple):
         folder: Its last checkpoint, or its own folder if it saved none.
         config: Its configuration, with labels in place of Python objects.
         trial_id: Its ID, if the search is a Tune experiment.
+        scores: Its last metrics.
     """
 
     name: str
     folder: Path
     config: Mapping[str, Any]
     trial_id: str = ""
+    scores: Mapping[str, float] = {}
 
 
 def find_search(state: Path, name: str) -> RunFolder:
@@ -171,7 +173,8 @@ def _rank_tune_trials(stored: StoredTrials, search: Search, top: int | None) -> 
         if not folder.is_dir() and trial.number is not None:
             folder = _locate_reported(stored, trial.number)
         config = decode_config(trial.last_result.get("config", trial.config))
-        found.append(TrialCheckpoint(f"{files.run}/{rank}-{label}", folder, config, trial.trial_id))
+        scores = select_numbers(trial.last_result)
+        found.append(TrialCheckpoint(f"{files.run}/{rank}-{label}", folder, config, trial.trial_id, scores))
     return found
 
 
@@ -196,9 +199,18 @@ def _rank_rows(stored: StoredTrials, spec: Spec, top: int | None) -> list[TrialC
             _locate_checkpoint(stored, spec, row["trial"], hash(row["ended_s"])),
             _read_config(files, row),
             format_trial_id(row["trial"]),
+            select_numbers(
+                {name.removeprefix("metric."): row[name] for name in row if name.startswith("metric.")}
+                | {spec.search.metric: row["value"]}
+            ),
         )
         for rank, row in enumerate(kept[:top], start=1)
     ]
+
+
+def select_numbers(result: Mapping[str, Any]) -> dict[str, float]:
+    """Return the entries of a trial's result that can be scores."""
+    return {name: float(value) for name, value in result.items() if isinstance(value, int | float)}
 
 
 def _is_from_tune(row: Mapping[str, Any]) -> bool:
