@@ -8,17 +8,12 @@ from pathlib import Path
 from shutil import disk_usage
 from typing import Any, NamedTuple
 
-import structlog
-
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.spaces.merge_search_space import build_option_space, get_fixed_parts
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Domain
 from ripieno.orchestrator.engine.spaces.space_parsing import walk_parameters
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.merge.merge_source_warnings import (
-    warn_about_other_weights,
-    warn_about_single_models,
-)
 from ripieno.orchestrator.runtime.models.model_cache import Extraction
 from ripieno.orchestrator.runtime.models.model_mismatch import describe_model_mismatch
 from ripieno.orchestrator.runtime.models.model_reference_resolution import (
@@ -54,6 +49,7 @@ from ripieno.trainers.merging.errors import (
     SourceInvalid,
     SourcesFactored,
 )
+from ripieno.trainers.merging.io.checkpoint_layouts import is_pickle, list_weights
 from ripieno.trainers.merging.io.checkpoint_patterns import expand_pattern
 from ripieno.trainers.merging.model_compatibility_checks import find_base_duplicates
 from ripieno.trainers.merging.per_tensor_options import require_matching_patterns
@@ -64,7 +60,6 @@ from ripieno.trainers.tasks.class_import_by_name import ImportPathError, import_
 
 SOURCES, BASE, METHOD, PARENTS = (("merge", key) for key in ("sources", "base", "method", "parents"))
 
-_log = structlog.get_logger()
 
 REMEDY = (
     "If this model was built by calling Task.model with different arguments, write its entry in the spec as "
@@ -166,6 +161,7 @@ def validate_merge_inputs(spec: Spec, task: Task | None) -> Iterator[Violation]:
     """
     merge = _get_section(spec)
     yield from _check_methods(merge)
+    yield from _check_order(merge)
     if spec.of_files:
         yield from _check_data_free(merge)
     if merge.parents is not None:
@@ -198,10 +194,9 @@ def resolve_merge_sources(spec: Spec) -> Spec:
     if problems:
         raise ModelsNotMergeable(tuple(problem.message for problem in problems))
     report_selections(named.found.selection for named in models.all if named.found.selection)
-    _warn_about_order(merge)
-    found = [named.found for named in models.all]
-    warn_about_other_weights(found)
-    warn_about_single_models(merge, found)
+    if merge.weights_in and (names := [named.found.name for named in models.all if not named.found.extraction]):
+        message = f"merge.weights_in does not apply to single models, which are used as they are: {', '.join(names)}"
+        Warn.UNUSED.emit("weights_in_not_applied", message=message)
     arguments = get_common_arguments(merge, models.all)
     defaults = _get_default_arguments(merge, models)
     base = None if models.base is None else _to_source_file(models.base.found, defaults)
@@ -244,16 +239,29 @@ def _expand_source(keys: Keys, source: str | SourceFile, problems: list[Violatio
         return ()
 
 
-def _warn_about_order(merge: Merge) -> None:
-    """Warn if a method needs training order, and the sources are listed as `ls` would list them."""
+def _check_order(merge: Merge) -> Iterator[Violation]:
+    """Reject sources that are listed as `ls` would list them, if a method needs training order."""
     written = [source if isinstance(source, str) else source.path for source in merge.sources]
     methods = [recipe.name for recipe in _list_recipes(merge) if recipe.chronological]
     if methods and undo_shell_order(written) != written:
-        message = (
-            f"{methods[0]} takes merge.sources in the written order, {', '.join(written)}, which is not that of their "
-            "steps. List them in training order, or write a pattern such as checkpoint-*"
+        why = (
+            f"has the order {', '.join(written)}, but {methods[0]} needs that of their steps. List them in training "
+            "order, or write a pattern such as checkpoint-*."
         )
-        _log.warning("sources_not_in_step_order", message=message)
+        yield reject(("merge", "sources"), why, ("merge", "method"))
+
+
+def _check_state_dicts(models: MergeInputs) -> Iterator[Violation]:
+    """Reject a file whose weights would come from a usual key, such as `model`, although it has others too."""
+    for named in models.all:
+        found = named.found
+        if found.extraction:
+            keys = [found.extraction.key, *found.extraction.passed_over]
+        else:
+            keys = [weights.key for weights in list_weights(found.path)] if is_pickle(found.path) else []
+        if len(keys) > 1:
+            yield reject(named.keys, f"has several state dicts. Set merge.weights_in to one of: {', '.join(keys)}.")
+            return
 
 
 def _find_source(spec: Spec, keys: Keys, declared: str | SourceFile, problems: list[Violation]) -> Sequence[SpecModel]:
@@ -418,6 +426,9 @@ def _check_models(spec: Spec, models: MergeInputs, task: Task | None) -> Iterato
         except SourceInvalid as error:
             yield reject(named.keys, f"cannot be read: {error.problem}.")
     if len(opened) < len(models.all):
+        return
+    if ambiguous := [*_check_state_dicts(models)]:
+        yield from ambiguous
         return
     if models.base is not None and any(recipe.needs_base for recipe in _list_recipes(merge)):
         duplicates = find_base_duplicates(opened[0], opened[1:])

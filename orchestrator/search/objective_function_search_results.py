@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-from ripieno._shared.warning_kinds import Warn
+from ripieno._shared.warning_kinds import Warn, WarningText
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
 from ripieno.orchestrator.engine.tensor_store.saved_checkpoints import CheckpointReplaced, copy_saved_checkpoint
 from ripieno.orchestrator.runtime.models.trial_table_rows import TRIALS, TrialRow
@@ -35,10 +35,10 @@ RESULT_MODULES = (
 )
 
 
-def list_warnings(strategy: Strategy) -> Sequence[str]:
+def list_warnings(strategy: Strategy) -> Sequence[WarningText]:
     assert isinstance(strategy, ObjectiveTrials)
     state = strategy.progress
-    return [*state.warnings, state.changed_state] if state.changed_state else state.warnings
+    return [*state.warnings, WarningText(state.changed_state)] if state.changed_state else state.warnings
 
 
 def write_objective_results(finished: FinishedRun) -> Results:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import re
 import shutil
@@ -84,8 +83,8 @@ def validate_objective_search(spec: Spec) -> Iterator[Violation]:
     for key, fix in NEED_SPACE.items() if search.is_optuna else ():
         if getattr(search, key):
             yield reject(("search", key), f"needs search.space, which an Optuna objective lacks. {fix}.")
-    if search.confirmation_obstacle and search.confirm not in (None, Confirm()):  # releases accepted a Task's default
-        yield reject(("search", "confirm"), f"cannot repeat trials, because {search.confirmation_obstacle}. Remove it.")
+    if search.confirmation_obstacle and search.confirm not in (None, Confirm()):  # a stored spec may have that
+        yield _reject_confirmation(search)
     yield from _validate_launch(spec, search, space) if search.command else ()
     yield from _validate_sweep(search, space) if search.command else ()
     yield from _validate_method(search)
@@ -217,6 +216,10 @@ def _validate_trial_resources(spec: Spec, search: Search, space: Space) -> Itera
             )
 
 
+def _reject_confirmation(search: Search) -> Violation:
+    return reject(("search", "confirm"), f"cannot repeat trials, because {search.confirmation_obstacle}. Remove it.")
+
+
 def check_objective_search(spec: Spec) -> Iterator[Violation]:
     """Load the function in a child process, or look up the command's program."""
     search = get_search_section(spec)
@@ -227,8 +230,7 @@ def check_objective_search(spec: Spec) -> Iterator[Violation]:
     if not faults and search.command and behaviors.formats_command_arguments(spec.behavior):
         warn_of_changed_placeholders(search.command, space)
     if search.confirmation_obstacle and search.confirm == Confirm():
-        message = "warning: search.confirm has no effect, because %s. Remove it."
-        logging.getLogger("ripieno").warning(message, search.confirmation_obstacle)
+        yield _reject_confirmation(search)
     if search.confirm and not faults and search.seed_names:
         why = f"repeats trials with other seeds, but search.space sets {search.seed_names[0]}. Remove one of them."
         yield reject(("search", "confirm"), why, ("search", "space"))

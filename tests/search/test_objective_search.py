@@ -240,6 +240,7 @@ def test_parameters_become_arguments():
         ({"method": "hyperband"}, {}, ("search", "epochs")),
         ({"batch_size": 7}, {}, ("search", "batch_size")),
         ({"confirm": {"top": 1}, "method": "pbt", "epochs": 4}, {}, ("search", "confirm")),
+        ({"confirm": {}, "method": "pbt", "epochs": 4}, {}, ("search", "confirm")),
         ({"metric": "score"}, {}, ("search", "mode")),
         ({"prefetch": 4}, {}, ("search", "prefetch")),
         ({"command": ["true"]}, {}, ("search", "command")),

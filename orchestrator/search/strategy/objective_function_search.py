@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.journaled_choices import is_config_pending
 from ripieno.orchestrator.engine.core.messages import (
     CHECKPOINT,
@@ -382,8 +383,10 @@ class ObjectiveTrials(TrialOutcomes):
         if not self.settings.timeout_s and silent_s > max(MIN_TIMEOUT_S, PATIENCE * (state.longest_s or inf)):
             active.progressed_s = inf
             state.warnings = [
-                f"trial {number} has reported nothing for {silent_s:.0f} s and may hang; times.hard_deadline_s limits "
-                "the time of a trial"
+                Warn.WAITING.text(
+                    f"trial {number} has reported nothing for {silent_s:.0f} s and may hang; times.hard_deadline_s "
+                    "limits the time of a trial"
+                )
             ]
 
     def _release(self, number: int) -> None:

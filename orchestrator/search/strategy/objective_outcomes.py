@@ -8,6 +8,7 @@ from math import isfinite, nan
 from msgspec import structs
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import Actions, Cause, Failure, Json, Row
 from ripieno.orchestrator.engine.spaces.trial_score import WORST, add_to_front, to_score
 from ripieno.orchestrator.errors import OrderRefused, RunFailed
@@ -292,7 +293,7 @@ class TrialOutcomes(SteeredSearch):
         state.failed += 1
         state.unusable += failure.cause is Cause.UNFIT
         if failure.cause is Cause.UNFIT and state.unusable == 1:  # the program itself has printed no error
-            state.warnings = [f"trial {number} failed: {failure.message}"]
+            state.warnings = [Warn.RECOVERED.text(f"trial {number} failed: {failure.message}")]
         state.traceback = failure.traceback or state.traceback
         self.settings.check_failure(state.failed, number, failure.message, failure.traceback)
         if state.best < 0 and state.unusable >= MAX_UNUSABLE_TRIALS:

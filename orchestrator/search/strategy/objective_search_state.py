@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Struct
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import WarningText
 from ripieno.orchestrator.engine.core.messages import ANY, Json, Ref
 from ripieno.orchestrator.engine.spaces.trial_score import Mode, Scores
 from ripieno.orchestrator.search.methods.pruners import PruningState
@@ -132,7 +133,7 @@ class State(Struct):
     ended_by: str = ""
     traceback: str = ""  # the latest traceback of a failed trial
     checkpoints: dict[int, SavedCheckpoint] = {}  # the last one of paused and ended trials
-    warnings: list[str] = []  # the latest
+    warnings: list[WarningText] = []  # the latest
     changed_state: str = ""  # the warning about the first trial that changed a value outside the objective
     retired_gpus: dict[str, list[int]] = {}  # indices, by worker
     steering: Steering = msgspec.field(default_factory=Steering)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 from structlog.testing import capture_logs
 
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
@@ -79,7 +79,7 @@ def test_weights_by_position_are_not_applied_to_a_shells_order(checkpoints, caps
     assert not Path("out").exists()
 
 
-def test_a_spec_sorts_a_pattern_and_keeps_a_written_list(checkpoints):
+def test_a_spec_sorts_a_pattern_and_rejects_a_list_in_a_shells_order(checkpoints):
     def merge(sources):
         section = {"sources": sources, "method": {"lawa": {"latest": 1}}}
         with capture_logs() as logs:
@@ -87,9 +87,21 @@ def test_a_spec_sorts_a_pattern_and_keeps_a_written_list(checkpoints):
         return read_step(outcome.folder / "model"), [log["event"] for log in logs if log["log_level"] == "warning"]
 
     assert merge(["step-*"]) == (1000, [])
-    assert merge(BY_SHELL) == (50, ["sources_not_in_step_order"])
+    assert merge(BY_STEP) == (1000, [])
+    with pytest.raises(SpecInvalid, match=r"merge\.sources.*lawa"):
+        merge(BY_SHELL)
     with pytest.raises(SpecInvalid, match=r"epoch-\*.*matches no"):
         merge(["epoch-*"])
+
+
+def test_a_merge_does_not_guess_among_a_files_state_dicts(checkpoints):
+    for step in (1, 3):
+        torch.save({"model": {"w": torch.zeros(2)}, "ema": {"w": torch.full((2,), float(step))}}, f"{step}.pt")
+    section = {"sources": ["1.pt", "3.pt"], "method": "uniform", "allow_unrelated": True}
+    with pytest.raises(SpecInvalid, match=r"weights_in.*model, ema"):
+        check({"merge": section, "tracking": {"enabled": False}})
+    outcome = start(check({"merge": section | {"weights_in": "ema"}, "tracking": {"enabled": False}}), open_pool=None)
+    assert load_file(outcome.folder / "model/model.safetensors")["w"].tolist() == [2.0, 2.0]
 
 
 def test_a_pattern_without_matches_is_named(checkpoints, capsys):
