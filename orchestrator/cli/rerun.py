@@ -23,6 +23,7 @@ from ripieno.orchestrator.runtime.environment.environment_activation import acti
 from ripieno.orchestrator.runtime.models.model_reference_resolution import query_run
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 from ripieno.orchestrator.runtime.user_code.kept_code import name_files
+from ripieno.orchestrator.spec.shared_sections import Tracking
 from ripieno.orchestrator.spec.stored_spec_loading import upgrade
 from ripieno.orchestrator.tracking.code_record import PACKAGES, RECORD, SOURCES, CodeRecord, list_packages
 
@@ -122,6 +123,8 @@ def _make_spec(stored: Mapping[str, Any], reference: str, uri: str) -> dict[str,
     data = _remove_registration({key: value for key, value in upgrade(stored).items() if key not in PLACE_KEYS})
     data["then"] = [*map(_remove_registration, data.get("then", ()))]
     tracking = {key: value for key, value in data.get("tracking", {}).items() if key in KEPT_TRACKING_KEYS}
+    if tracking.get("experiment") == Tracking().experiment:  # nobody has chosen it
+        del tracking["experiment"]
     tags = {**tracking.get("tags", {}), "rerun_of": reference.partition(":")[2]}
     return {**data, "tracking": {**tracking, "uri": uri, "tags": tags}}
 

@@ -6,7 +6,6 @@ Most calls end where the run would start, so that no address is contacted.
 import json
 import os
 import re
-import shlex
 import shutil
 from functools import partial
 from pathlib import Path
@@ -155,11 +154,7 @@ def locate(stored, monkeypatch, capsys):
 
 def follow_hint(warning):
     """Return the options and keywords that a warning suggests."""
-    if found := re.search(r"pass (--set \S+)", warning):
-        return shlex.split(os.path.expandvars(found[1])), {}
-    if found := re.search(r"spec's tracking\.(\w+) to (\S+)", warning):
-        return (), {"tracking": {found[1]: eval(found[2])}}
-    return (), eval("dict({})".format(re.search(r"ass (tracking={.*}|ray_address=\S+)", warning)[1]))
+    return (), eval("dict({})".format(re.search(r"ass (ray_address=\S+)", warning)[1]))
 
 
 @pytest.mark.parametrize("variable", VALUES)
@@ -193,19 +188,27 @@ def test_a_run_inside_a_command_is_nested_under_it(entry, locate, monkeypatch):
 
 
 @pytest.mark.soak
-def test_a_scripts_mlflow_calls_are_followed_by_tune_and_named_by_the_others(locate, tmp_path):
+def test_a_scripts_mlflow_calls_are_followed(locate, tmp_path):
     mlflow.set_tracking_uri(uri := sqlite_uri(tmp_path))
     mlflow.set_experiment("called")
     with mlflow.start_run() as active:
-        found, warnings = locate("ripieno.tune")
-        assert (found[TRACKING], found[EXPERIMENT], found["parent"]) == (uri, "called", active.info.run_id)
-        assert "ignored" not in warnings
-        for entry in ("ripieno.run", "ripieno.search", "ripieno.merge"):
+        for entry in ("ripieno.tune", "ripieno.run", "ripieno.search", "ripieno.merge"):
             found, warnings = locate(entry)
-            assert (found[EXPERIMENT], found["parent"]) == ("ripieno", None)
-            assert "set_experiment" in warnings
-            _, keywords = follow_hint(warnings.partition(active.info.run_id)[2])
-            assert locate(entry, **keywords)[0]["parent"] == active.info.run_id
+            assert (found[TRACKING], found[EXPERIMENT], found["parent"]) == (uri, "called", active.info.run_id)
+            assert "ignored" not in warnings
+
+
+def test_an_experiment_may_be_exported_by_its_id(locate, tmp_path, monkeypatch):
+    monkeypatch.setenv(TRACKING, uri := sqlite_uri(tmp_path))
+    monkeypatch.setenv("MLFLOW_EXPERIMENT_ID", mlflow.MlflowClient(uri).create_experiment("numbered"))
+    assert locate("ripieno run SPEC")[0][EXPERIMENT] == "numbered"
+
+
+def test_the_spec_wins_over_the_variables(locate, monkeypatch):
+    for name in (TRACKING, EXPERIMENT):
+        monkeypatch.setenv(name, VALUES[name])
+    found, _ = locate("ripieno.run", tracking={"uri": "http://127.0.0.1:5", "experiment": "ripieno"})
+    assert (found[TRACKING], found[EXPERIMENT]) == ("http://127.0.0.1:5", "ripieno")
 
 
 @pytest.mark.parametrize(

@@ -186,7 +186,7 @@ def test_an_ignored_variable_is_named(variable, value, tracking, is_ignored, mon
         with structlog.testing.capture_logs() as logs:
             choose_location(Call(entry), Spec.model_validate(describe(**tracking))).warn()
         named = [f"{variable}={value}" in log["message"] for log in logs if log["event"] == "mlflow_variable_ignored"]
-        assert named == [True] * is_ignored
+        assert named == [True] * (is_ignored and (entry is STORED_RUN or bool(tracking)))
 
 
 @pytest.mark.parametrize(("registry", "is_sent"), [("http://127.0.0.1:1", True), ("sqlite:///laptop.db", False)])

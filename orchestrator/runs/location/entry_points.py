@@ -20,14 +20,12 @@ class EntryPoint:
         kind: A "script" may be connected to Ray or run under a controller. A "submission" leaves the open choices to
             its controller. A "stored" run has made its choices in MLflow.
         hint: How its user sets the `tracking` key `{key}` to a value, which is written as `{shell}` or `{python}`.
-        follows_mlflow: Whether the server and experiment come from MLflow's "variables", or also from its "calls".
     """
 
     name: str
     kind: Literal["command", "script", "submission", "stored"]
     hint: str = ""
     follows_ray_address: bool = True
-    follows_mlflow: Literal["", "variables", "calls"] = ""
 
 
 _OPTION = "pass --set tracking.{key}={shell}"
@@ -35,17 +33,17 @@ _SPEC_KEY = "set the spec's tracking.{key} to {python}"
 _ARGUMENT = 'pass tracking={{"{key}": {python}}}'
 
 RUN_SPEC = EntryPoint("ripieno run SPEC", "command", _OPTION)
-RUN_COMMAND = EntryPoint("ripieno run -- COMMAND", "command", _OPTION, follows_mlflow="variables")
-RERUN = EntryPoint("ripieno run mlflow:RUN_ID", "command", _OPTION, follows_mlflow="variables")
+RUN_COMMAND = EntryPoint("ripieno run -- COMMAND", "command", _OPTION)
+RERUN = EntryPoint("ripieno run mlflow:RUN_ID", "command", _OPTION)
 PREDICT = EntryPoint("ripieno predict", "command", _OPTION)
-DOWNLOAD = EntryPoint("ripieno download", "command", follows_mlflow="variables")
+DOWNLOAD = EntryPoint("ripieno download", "command")
 SUBMIT = EntryPoint("ripieno submit", "submission", _OPTION, follows_ray_address=False)
 STORED_RUN = EntryPoint("ripieno resume", "stored")
 PYTHON_RUN = EntryPoint("ripieno.run", "script", _SPEC_KEY, follows_ray_address=False)
 PYTHON_RESUME = EntryPoint("ripieno.resume", "script", follows_ray_address=False)
 PYTHON_MERGE = EntryPoint("ripieno.merge", "script", _ARGUMENT, follows_ray_address=False)
 PYTHON_SEARCH = EntryPoint("ripieno.search", "script", _ARGUMENT)
-PYTHON_TUNE = EntryPoint("ripieno.tune", "script", follows_mlflow="calls")
+PYTHON_TUNE = EntryPoint("ripieno.tune", "script")
 PYTHON_SUBMIT = EntryPoint("Client.submit", "submission", _SPEC_KEY, follows_ray_address=False)
 
 

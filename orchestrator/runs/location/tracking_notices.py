@@ -9,7 +9,7 @@ from ripieno.orchestrator.engine.storage.mlflow_uris import REGISTRY_VARIABLE, T
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.runs.location import mlflow_settings as settings
 from ripieno.orchestrator.runs.location.choices import SPEC, Choice, Notice
-from ripieno.orchestrator.runs.location.entry_points import Call
+from ripieno.orchestrator.runs.location.entry_points import PYTHON_TUNE, Call
 from ripieno.orchestrator.runs.location.merge_sources import SourceLocation
 from ripieno.orchestrator.runs.location.tracking_rules import CALLBACK, SCRIPT, find_tune_server, is_on_other_machine
 from ripieno.orchestrator.spec import Spec
@@ -43,7 +43,7 @@ def list_tracking_notices(
 
 def _list_ignored_variables(call: Call, spec: Spec, chosen: Mapping[str, Choice]) -> Iterator[str]:
     variables = dict(VARIABLES)
-    if call.entry.follows_mlflow == "calls":
+    if call.entry is PYTHON_TUNE:
         own = find_tune_server(call.logger)
         if own.reason and not own.value:
             yield f"the script's tracking URI is ignored: {own.reason}"
@@ -69,18 +69,12 @@ def _list_ignored_calls(call: Call, spec: Spec, chosen: Mapping[str, Choice]) ->
     experiment = chosen["experiment"]
     exported = settings.read_exported(spec, settings.EXPERIMENT_ID_VARIABLE)
     subject = f"{settings.EXPERIMENT_ID_VARIABLE}={_quote(exported)}, which mlflow.set_experiment also sets, is ignored"
-    if exported and call.entry.follows_mlflow == "calls" and experiment.reason not in (SCRIPT, CALLBACK):
-        yield f"{subject}, because MLflow did not return that experiment. Set {settings.EXPERIMENT_VARIABLE} instead"
-    elif exported and experiment.is_default:
-        fix = _suggest(call, "experiment", shell="NAME", python='"NAME"')
-        yield f"{subject}, because {_describe('experiment', experiment)}{fix}"
+    if exported and call.entry.kind != "stored" and experiment.reason not in (SPEC, SCRIPT, CALLBACK):
+        yield f"{subject}, because this run's server did not return it. Set {settings.EXPERIMENT_VARIABLE} instead"
     parent = chosen["parent_run_id"]
     active = settings.get_active_run() if call.entry.kind == "script" else None
     if active and parent.reason != SPEC and parent.value != active.run_id:
-        fix = _suggest(call, "parent_run_id", shell="ID", python="mlflow.active_run().info.run_id")
-        if not is_same_store(settings.get_script_uri(), chosen["uri"].value or ""):
-            fix = ", which is on another server"
-        yield f"this run is not nested under the script's active MLflow run {active.run_id}{fix}"
+        yield f"this run is not nested under the script's active MLflow run {active.run_id}, on another server"
 
 
 def _suggest(call: Call, key: str, *, shell: str, python: str) -> str:

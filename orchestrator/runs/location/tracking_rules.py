@@ -19,7 +19,7 @@ from ripieno.orchestrator.engine.storage.mlflow_uris import (
 )
 from ripieno.orchestrator.runs.location import mlflow_settings as settings
 from ripieno.orchestrator.runs.location.choices import SPEC, Choice
-from ripieno.orchestrator.runs.location.entry_points import PYTHON_MERGE, Call, TuneLogger
+from ripieno.orchestrator.runs.location.entry_points import PYTHON_MERGE, PYTHON_TUNE, Call, TuneLogger
 from ripieno.orchestrator.runs.location.merge_sources import SourceLocation
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking.store_schemes import describe_file_store
@@ -64,19 +64,19 @@ def _take_first(candidates: Iterable[Choice]) -> Choice:
 
 def _list_servers(call: Call, spec: Spec, sources: Sequence[SourceLocation]) -> Iterator[Choice]:
     yield Choice(spec.tracking.uri, SPEC)
+    default, exported = spec.tracking_uri(Path(spec.state)), settings.read_exported(spec, TRACKING_VARIABLE)
+    is_unreachable = call.is_remote and exported.startswith(SQLITE)
+    if call.entry is PYTHON_TUNE:
+        yield find_tune_server(call.logger)
+    elif _is_open(call, spec, "uri") and not (is_unreachable or _is_commands_server(call, exported)):
+        yield Choice(make_absolute(exported), f"from {TRACKING_VARIABLE}")
     if call.entry.kind == "submission":
         yield LEFT_OPEN
-    default = spec.tracking_uri(Path(spec.state))
     # Another server would change the meaning of a spec's `models:/` and `mlflow:` references.
     if sources and (call.entry is PYTHON_MERGE or not names_mlflow_models(spec)):
         for source in sources:
             if not is_missing_database(source.uri):
                 yield Choice(source.uri, _credit(source), is_default=is_same_store(source.uri, default))
-    exported = settings.read_exported(spec, TRACKING_VARIABLE)
-    if call.entry.follows_mlflow == "calls":
-        yield find_tune_server(call.logger)
-    if call.entry.follows_mlflow == "variables" and "uri" not in spec.tracking.model_fields_set:
-        yield Choice(exported, f"from {TRACKING_VARIABLE}")
     if _is_commands_server(call, exported):
         yield Choice(exported, COMMAND)
     if not is_on_other_machine(call.controller_uri):
@@ -103,23 +103,26 @@ def _list_registries(call: Call, spec: Spec, uri: str, source: SourceLocation | 
 def _list_experiments(call: Call, spec: Spec, uri: str, source: SourceLocation | None) -> Iterator[Choice]:
     if "experiment" in spec.tracking.model_fields_set:
         yield Choice(spec.tracking.experiment, SPEC)
-    if source:
-        yield Choice(source.experiment, _credit(source))
     if call.logger:
         yield Choice(call.logger.experiment_name, CALLBACK)
-    if _is_scripts_server(call, uri):
+    if _is_scripts_server(call, spec, uri):
         yield Choice(settings.find_experiment_name(uri), SCRIPT)
     exported = settings.read_exported(spec, settings.EXPERIMENT_VARIABLE)
-    if call.entry.follows_mlflow:
+    is_commands = bool(settings.read_enclosing_run()[1])  # Ripieno has exported it, for the command's server
+    if _is_open(call, spec, "experiment") and not is_commands:
         yield Choice(exported, f"from {settings.EXPERIMENT_VARIABLE}")
+    if source:
+        yield Choice(source.experiment, _credit(source))
     if _is_commands_server(call, uri):
         yield Choice(exported, COMMAND)
+    if is_commands and call.entry.kind != "stored" and is_same_store(uri, settings.get_script_uri()):
+        yield Choice(exported, f"from {settings.EXPERIMENT_VARIABLE}")
     yield Choice(spec.tracking.experiment, "the default", is_default=True)
 
 
 def _list_parents(call: Call, spec: Spec, uri: str) -> Iterator[Choice]:
     yield Choice(spec.tracking.parent_run_id, SPEC)
-    if _is_scripts_server(call, uri) and (active := settings.get_active_run()):
+    if call.entry.kind == "script" and _is_scripts_server(call, spec, uri) and (active := settings.get_active_run()):
         yield Choice(active.run_id, "the script's active MLflow run")
     if _is_commands_server(call, uri):
         yield Choice(settings.read_enclosing_run()[0], COMMAND)
@@ -132,8 +135,15 @@ def names_mlflow_models(spec: Spec) -> bool:
     return '"models:/' in text or '"mlflow:' in text
 
 
-def _is_scripts_server(call: Call, uri: str) -> bool:
-    return call.entry.follows_mlflow == "calls" and is_same_store(uri, settings.get_script_uri())
+def _is_open(call: Call, spec: Spec, key: str) -> bool:
+    """Return whether a new run's spec leaves a key of `tracking` to the environment."""
+    return call.entry.kind != "stored" and key not in spec.tracking.model_fields_set
+
+
+def _is_scripts_server(call: Call, spec: Spec, uri: str) -> bool:
+    """Return whether the IDs of the script's experiment and active run refer to this server."""
+    is_from_spec = settings.EXPERIMENT_ID_VARIABLE in (*spec.environment.variables, *spec.environment.secrets)
+    return call.entry.kind != "stored" and not is_from_spec and is_same_store(uri, settings.get_script_uri() or uri)
 
 
 def _is_commands_server(call: Call, uri: str) -> bool:
