@@ -25,6 +25,9 @@ MAX_NESTING = 100
 _NO_BREAK_SPACE = re.compile("(?:^ *|^ *-|^[^#\n]*?:)\N{NO-BREAK SPACE}", re.MULTILINE)
 """One in an indentation or after a key, as text that is copied from a web page has."""
 
+BOOLEAN_WORDS = frozenset({"yes", "no", "on", "off"})
+"""Booleans in YAML 1.1, but strings in YAML 1.2."""
+
 EXACT = 2**53
 """Floats below this represent integers exactly."""
 
@@ -55,6 +58,7 @@ class Document:
     data: Any = None
     lines: dict[Keys, int] = field(default_factory=dict)
     duplicates: list[Duplicate] = field(default_factory=list)
+    bare_words: list[Keys] = field(default_factory=list)  # the unquoted `BOOLEAN_WORDS`
 
 
 def load_yaml(file: Path, *, as_pyyaml: bool = False) -> Any:
@@ -76,9 +80,10 @@ def read_text(file: Path) -> str:
         with file.open("rb") as opened:
             content = opened.read(MAX_BYTES + 1)
         if len(content) <= MAX_BYTES:
-            return content.decode("utf-8").removeprefix("\N{BYTE ORDER MARK}")
+            return content.decode("utf-8-sig")
     except UnicodeDecodeError as error:
-        raise UnreadableYaml(f"is not valid UTF-8 (byte {error.start})") from None
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise UnreadableYaml(f"is not valid UTF-8 in line {line}; save it with that encoding") from None
     except (OSError, ValueError) as error:
         raise UnreadableYaml(f"cannot be read: {getattr(error, 'strerror', None) or error}") from error
     raise UnreadableYaml(f"is larger than the maximum of {MAX_BYTES:,} bytes")
@@ -195,6 +200,8 @@ def _visit(
     seen[id(node)] = math.inf, 0
     children: list[tuple[float, int]] = []
     lines = document.lines
+    if isinstance(node, yaml.ScalarNode) and node.style is None and node.value.lower() in BOOLEAN_WORDS:
+        document.bare_words.append(keys)
     if isinstance(node, yaml.SequenceNode):
         for number, item in enumerate(node.value):
             lines[*keys, number] = item.start_mark.line + 1

@@ -335,6 +335,7 @@ def predict(
     to: Annotated[
         Path | None, typer.Option("--to", metavar="FILE", help="New .parquet, .csv or .jsonl file for the predictions.")
     ] = None,
+    encoding: Annotated[str, typer.Option(metavar="NAME", help="Encoding of the files, such as cp1252.")] = "utf-8-sig",
     workers: Annotated[int, typer.Option("--workers", metavar="N", min=1, help="Number of workers.")] = 1,
     overrides: Overrides = None,
     name: Name = None,
@@ -356,7 +357,7 @@ def predict(
     trained, to = predict_command.read_trained_run(run, state), to and predict_command.require_new_file(to)
     paths = [str(file.absolute()) for file in files or ()]
     file_format = predict_command.select_format(to) or "parquet"
-    section = {"workers": workers, "split": split, "files": paths, "format": file_format}
+    section = {"workers": workers, "split": split, "files": paths, "format": file_format, "encoding": encoding}
     spec = predict_command.build_predict_spec(trained, section)
     add_import_paths(*trained.started.paths, Path.cwd())
     with use_original_directory(trained.started), freeze_code():

@@ -94,6 +94,7 @@ def simulate(
     plot: Annotated[Path, typer.Option("--plot", "--picture", metavar="FILE", help="Output plot, PNG or SVG.")] = Path(
         "cluster.png"
     ),
+    encoding: Annotated[str, typer.Option(metavar="NAME", help="Encoding of the trace, such as cp1252.")] = "utf-8-sig",
 ) -> None:
     """Simulate scheduling policies on a job trace."""
     from rich.console import Console
@@ -111,7 +112,7 @@ def simulate(
         raise typer.BadParameter(f"--resuming {resuming:g} and --tasks {tasks:g} must be >= 0, and at most 1 together")
     if not 0 <= start <= MAX_START_S:
         raise typer.BadParameter(f"--start {start:g} must be from 0 to {MAX_START_S:,} seconds")
-    arrivals, results = read_trace(trace), {}
+    arrivals, results = read_trace(trace, encoding), {}
     shares = dict.fromkeys({arrival.user for arrival in arrivals}, 1.0)
     for name in policy or POLICIES:
         print(f"{name}: {len(arrivals):,} jobs", file=sys.stderr)

@@ -55,6 +55,8 @@ def build_default_spec(path: Path) -> DefaultSpec | None:
         raise TaskNotUnique(str(file), found)
     folder, module = _locate_module(file.resolve())
     spec = yaml.safe_load((FILES / "train.yaml").read_text(encoding="utf-8"))
+    if any(getattr(node, "name", "") == found[0] and _is_lightning_task(node) for node in _parse(file)):
+        del spec["train"]["optimizer"], spec["train"]["batch_size"]  # the module and its loader have their own
     return DefaultSpec({**spec, "task": f"{module}:{found[0]}"}, folder)
 
 
@@ -70,13 +72,20 @@ def _parse_number(text: str) -> float:
     return int(number) if number.is_integer() else number
 
 
-def _find_tasks(file: Path) -> Iterator[str]:
-    """Yield the names of subclasses that define a `DATA_MEMBERS` member, and of `Task.from_functions` results."""
+def _parse(file: Path) -> Sequence[ast.stmt]:
     try:
-        body = ast.parse(file.read_bytes()).body
+        return ast.parse(file.read_bytes()).body
     except (SyntaxError, ValueError) as error:
         raise BadInput(f"{file} is not valid Python: {error}") from None
-    for node in body:
+
+
+def _is_lightning_task(node: ast.stmt) -> bool:
+    return isinstance(node, ast.ClassDef) and not {"module", "data_module"}.isdisjoint(_list_members(node.body))
+
+
+def _find_tasks(file: Path) -> Iterator[str]:
+    """Yield the names of subclasses that define a `DATA_MEMBERS` member, and of `Task.from_functions` results."""
+    for node in _parse(file):
         match node:
             case ast.ClassDef(name=name, bases=[_, *_], body=members) if DATA_MEMBERS & set(_list_members(members)):
                 yield name
@@ -90,6 +99,8 @@ def _list_members(body: Sequence[ast.stmt]) -> Iterator[str]:
         match node:
             case ast.FunctionDef(name=name) | ast.Assign(targets=[ast.Name(id=name)]):
                 yield name
+            case ast.Assign(targets=[ast.Tuple(elts=names)]):
+                yield from map(ast.unparse, names)
 
 
 def _locate_module(file: Path) -> tuple[Path, str]:

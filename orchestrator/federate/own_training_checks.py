@@ -26,7 +26,7 @@ BUILT_IN = "applies only to Ripieno's local training, but this task's clients tr
 def detects_own_training(spec: Spec, task: Task) -> bool:
     """Return whether the spec leaves `federate.own_training` open, and the task asks for it."""
     is_open = spec.federate is not None and spec.federate.own_training is None
-    return is_open and behaviors.calls_fit_client(spec.behavior) and task._defines_client_method("fit_client")
+    return is_open and behaviors.calls_fit_client(spec.behavior) and task._defines_hook("fit_client")
 
 
 def choose_task_defaults(spec: Spec, context: Context) -> Iterator[Violation]:
@@ -38,7 +38,7 @@ def choose_task_defaults(spec: Spec, context: Context) -> Iterator[Violation]:
     defaults: dict[str, object] = {"own_training": True}
     if _describe_missing_loss(context):
         defaults["aggregation"] = "fedavg"
-    if context.task._defines_client_method("evaluate_client") and not (federate.privacy or federate.secure_aggregation):
+    if context.task._defines_hook("evaluate_client") and not (federate.privacy or federate.secure_aggregation):
         is_only_curve = not _count_samples(context, Split.VALIDATION)
         defaults["evaluate_clients"] = {"every": federate.evaluate_every.model_dump() if is_only_curve else None}
     for key, value in defaults.items():
@@ -53,7 +53,7 @@ def check_own_training(spec: Spec, context: Context) -> Iterator[Violation]:
     federate = spec.federate
     assert federate is not None
     task = context.task
-    if not task._defines_client_method("fit_client"):
+    if not task._defines_hook("fit_client"):
         why = f"is true, but {type(task).__name__} has no method fit_client(self, model, data). Define it."
         yield reject(("federate", "own_training"), why, TASK)
         return
@@ -107,7 +107,7 @@ def _check_without_data(federate: Federate, task: Task) -> Iterator[Violation]:
     for keys in (keys for keys, value in used.items() if value):
         why = f"needs the training split of Task.data, but the clients load their own data. Remove {format_keys(keys)}."
         yield reject(keys, why, TASK)
-    if federate.evaluate_clients and not (federate.has_real_sites or task._defines_client_method("evaluate_client")):
+    if federate.evaluate_clients and not (federate.has_real_sites or task._defines_hook("evaluate_client")):
         why = "needs Task.evaluate_client(self, model, data), because the clients load their own data. Define it."
         yield reject(("federate", "evaluate_clients"), why, TASK)
 

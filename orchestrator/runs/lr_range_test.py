@@ -20,6 +20,7 @@ from ripieno.orchestrator.engine.spaces.space_discretization import build_config
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space
 from ripieno.orchestrator.errors import BadInput, RunFailed
 from ripieno.orchestrator.runs.lifecycle.stop_signal import Stop
+from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.verb.initial_weights import locate_start
 from ripieno.orchestrator.search.trial_settings_and_results import get_trial_defaults
@@ -27,6 +28,7 @@ from ripieno.orchestrator.spec import Optimizer, Quorum, Search, Spec
 from ripieno.orchestrator.spec.shared_sections import EveryRounds, Tracking
 from ripieno.orchestrator.spec.specs_for_simulation import replace_train_options, strip_metric_options
 from ripieno.orchestrator.spec.train_section import Schedule, Train
+from ripieno.trainers.models.reserved_kwarg_names import CONFIGURED
 from ripieno.trainers.training.lr_range_test_curve import Point, RangeCurve
 
 LOW, HIGH, STEPS = 1e-6, 10.0, 100
@@ -119,8 +121,10 @@ def _build_trial_spec(spec: Spec, search: Search) -> Spec:
     """Build a train spec from the first option of each choice and the lower end of each range."""
     categories = discretize(read_space(search.space)[0], 2)
     params = get_trial_defaults(search).build_params(build_config(categories, [0] * len(categories)))
+    params.pop("schedule", None)  # the test has its own
     train = Train.model_validate({"workers": 1, "start": search.start, "frozen": search.frozen, **params})
-    return spec.model_copy(update={"search": None, "train": train})
+    trial = spec.model_copy(update={"search": None, "train": train})
+    return check(trial) if train.optimizer.name == CONFIGURED else trial
 
 
 def _build_test_spec(spec: Spec, state: str) -> Spec:

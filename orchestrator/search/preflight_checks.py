@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import warnings
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from time import monotonic
 from typing import TYPE_CHECKING, Any
@@ -40,7 +41,7 @@ from ripieno.orchestrator.search.trial_settings_and_results import get_trial_def
 from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys
-from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
+from ripieno.trainers.models.reserved_kwarg_names import CONFIGURED, strip_freeze_patterns
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
@@ -58,6 +59,8 @@ ARGUMENT_ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError,
 
 def check_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
     """Try each choice and each end of a range once. Cost: 0.3 ms and one meta-device model each."""
+    from ripieno.trainers.optimizing.task_optimizer import resolve_optimizer
+
     search = spec.search
     assert search is not None
     space, faults = read_space(search.space)
@@ -74,8 +77,12 @@ def check_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
     for _, config in cover_options(discretize(space, 2)):
         settings = get_trial_defaults(search).build_params(config)["optimizer"]
         assert isinstance(settings, Mapping)
-        if not (isinstance(lr := settings["lr"], int | float) and lr > 0):  # already reported
-            settings = {**settings, "lr": search.optimizer.lr}
+        if context is not None and settings["name"] == CONFIGURED:
+            with suppress(Exception):  # the dry run reports it
+                module = context.outline({**search.pick_example_model(), **search.build_arguments}).module
+                settings = resolve_optimizer(context.task, module, settings)
+        if not (isinstance(lr := settings.get("lr"), int | float) and lr > 0):  # already reported
+            settings = {**settings, "lr": search.optimizer.lr or 1.0}
         if not isinstance(settings["name"], str):
             continue
         if (text := json.dumps(settings, sort_keys=True)) in checked:

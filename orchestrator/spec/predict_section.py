@@ -34,6 +34,7 @@ class Predict(VerbSection):
         description="files, folders or globs to make predictions for, instead of a data split. Task.load_files reads "
         "the files, which need no labels. Every worker must have access to the files",
     )
+    encoding: Name = Field(default="utf-8-sig", description="encoding of CSV and JSON files, such as cp1252 or utf-16")
     keep: Names | None = Field(
         default=None,
         max_length=10_000,

@@ -13,14 +13,16 @@ from pydantic import (
     GetJsonSchemaHandler,
     JsonValue,
     Tag,
+    ValidationInfo,
+    field_validator,
     model_serializer,
     model_validator,
 )
-from pydantic_core import CoreSchema
+from pydantic_core import CoreSchema, PydanticKnownError
 
 from ripieno.orchestrator.engine.spaces.trial_score import Mode, infer_direction
 from ripieno.orchestrator.engine.storage.run_folder import RUN_NAME_PATTERN
-from ripieno.trainers.models.reserved_kwarg_names import FROZEN
+from ripieno.trainers.models.reserved_kwarg_names import CONFIGURED, FROZEN
 
 
 class Section(BaseModel):
@@ -171,9 +173,15 @@ class Optimizer(Section):
 
     name: str = Field(
         description="name of a torch.optim class in any letter case, such as sgd or adamw. For your own optimizer, "
-        "write package.module:Class"
+        "write package.module:Class. `configure_optimizers` is a LightningModule's own, which is its default"
     )
-    lr: float = Field(gt=0, le=1e6, description="learning rate")
+    lr: float | None = Field(
+        default=None,
+        gt=0,
+        le=1e6,
+        validate_default=True,
+        description="learning rate. Required, except with `configure_optimizers`",
+    )
     groups: list[ParameterGroup] = Field(
         default=[],
         max_length=1000,
@@ -181,10 +189,17 @@ class Optimizer(Section):
         "'*.bias', weight_decay: 0}]. A schedule scales the learning rates of all groups by the same factor",
     )
 
+    @field_validator("lr")
+    @classmethod
+    def _require_rate(cls, lr: float | None, info: ValidationInfo) -> float | None:
+        if lr is None and info.data.get("name") != CONFIGURED:
+            raise PydanticKnownError("missing")
+        return lr
+
     @property
     def options(self) -> dict[str, JsonValue]:
         """Keyword arguments of the constructor: `lr` and all extra keys."""
-        return {"lr": self.lr, **self.__pydantic_extra__}
+        return {**({} if self.lr is None else {"lr": self.lr}), **self.__pydantic_extra__}
 
     @property
     def settings(self) -> dict[str, Any]:

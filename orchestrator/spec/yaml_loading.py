@@ -31,6 +31,8 @@ MAX_DEPTH = 50
 ARGUMENT_LISTS = (("command",), ("command", "args"), ("search", "command"))
 """Lists of a program's arguments, which keep their spelling: 3.10 must not become 3.1."""
 
+BARE_WORD = "yes, no, on and off are strings in YAML 1.2, and all of them count as true in Python"
+
 MINIMAL_SPEC = "`task: package.module:Class` and `train: {workers: 2}`"
 
 
@@ -116,7 +118,7 @@ def apply_overrides(source: Source, overrides: Sequence[str]) -> Source:
             problems.append(Problem(location, (), "is not of the form KEY=VALUE, such as train.workers=8."))
             continue
         try:
-            parsed = _parse(text, partial(_get_fixed_place, location), keys)
+            parsed = _parse(text, partial(_get_fixed_place, location), keys, spec=data)
         except SpecInvalid as invalid:
             problems.extend(invalid.problems)
             continue
@@ -146,8 +148,10 @@ def _put(data: dict[str, Any], keys: Sequence[str], value: object) -> None:
     node[int(keys[-1]) if isinstance(node, list) else keys[-1]] = value
 
 
-def _parse(text: str, locate: Callable[[int], str], outer: Keys = (), *, as_pyyaml: bool = False) -> Source:
-    """Parse a document that stands at `outer` in the spec. `locate` formats a line number. Raises `SpecInvalid`."""
+def _parse(
+    text: str, locate: Callable[[int], str], outer: Keys = (), *, spec: Any = None, as_pyyaml: bool = False
+) -> Source:
+    """Parse a document that stands at `outer` in `spec`. `locate` formats a line number. Raises `SpecInvalid`."""
     try:
         document = parse_yaml(text, as_pyyaml=as_pyyaml, verbatim=lambda keys: (*outer, *keys) in ARGUMENT_LISTS)
     except UnreadableYaml as error:
@@ -157,7 +161,19 @@ def _parse(text: str, locate: Callable[[int], str], outer: Keys = (), *, as_pyya
         message = f"{format_keys((*outer, *keys))}: duplicate key, first set at {locate(first_line)}. Remove one."
         problems.append(Problem(locate(line), (*outer, *keys), message))
     locations = {(*outer, *keys): locate(line) for keys, line in document.lines.items()}
+    for keys in ((*outer, *keys) for keys in document.bare_words):
+        if _has_no_signature(spec if outer else document.data, keys):
+            fix = "Write true or false, or put quotes around the string"
+            problems.append(Problem(locations.get(keys, locate(1)), keys, f"{format_keys(keys)}: {BARE_WORD}. {fix}."))
     return Source(document.data, locations, tuple(problems))
+
+
+def _has_no_signature(spec: Any, keys: Keys) -> bool:
+    """Return whether a value reaches the user's code in a mapping, where no annotation tells a bool from a string."""
+    match spec, keys:
+        case {"search": {"objective": _}}, ("search", "space" | "enqueue", *_):
+            return True
+    return keys[:2] == ("flower", "run_config")
 
 
 def _make_read_error(location: str, message: str) -> SpecInvalid:

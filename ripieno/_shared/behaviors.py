@@ -413,6 +413,21 @@ decides_output_kind = _since(7)
 
 # -- Version 8: tasks and their data -----------------------------------------------------------------------------------
 
+follows_lightning_settings = _since(8)
+"""A Lightning task's loader and `configure_optimizers` give the order of samples, and what the spec leaves open."""
+
+calls_hooks_by_position = _since(8)
+"""A method with a hook's name and number of arguments is called, whatever the names of the arguments."""
+
+requires_declared_encoding = _since(8)
+"""A text file is UTF-8 unless its reader gets an `encoding`, instead of Windows-1252 or what its first bytes say."""
+
+rejects_long_shards = _since(8)
+"""`Shards` raises for a shard with more samples than declared, unless it is asked to truncate."""
+
+rejects_garbled_chats = _since(8)
+"""A conversation is an error if its template writes Python values, or if a turn that is not learned has a weight."""
+
 # -- Version 8: search and merge ---------------------------------------------------------------------------------------
 
 finishes_leading_trial = _since(8)

@@ -113,7 +113,8 @@ def test_a_trace_is_read_as_spreadsheets_write_it(text: str, tmp_path: Path) -> 
 )
 def test_times_are_read_in_their_unit_and_format(header: str, first: str, second: str, tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text(f"Jobs\n{header};gpus;user\n{first};8;jürgen\n{second};1;b\n", encoding="cp1252")
-    assert read_trace(tmp_path / "t.csv") == [Arrival("0", "jürgen", 0, 8, 1.5), Arrival("1", "b", 6 * 3600, 1, 20)]
+    arrivals = read_trace(tmp_path / "t.csv", "cp1252")
+    assert arrivals == [Arrival("0", "jürgen", 0, 8, 1.5), Arrival("1", "b", 6 * 3600, 1, 20)]
 
 
 @pytest.mark.parametrize(

@@ -87,7 +87,7 @@ def test_a_site_that_repeats_a_round_starts_from_the_same_state():
 def test_defaults_follow_the_task(describe):
     assert check(describe()).federate.aggregation.name == "learned_step"
     assert check(describe("Broken")).federate.aggregation.name == "fedavg"
-    assert not check(describe("Namesake")).federate.own_training
+    assert not check(describe("Namesake", own_training=False)).federate.own_training
     assert not check(describe(own_training=False, local={"epochs": 2})).federate.own_training
 
 
@@ -107,6 +107,7 @@ def test_defaults_follow_the_task(describe):
         ({"task": "Broken", "aggregation": "fedlaw"}, "federate.aggregation"),
         ({"task": "Broken", "partition": "dirichlet"}, "federate.partition"),
         ({"task": "Broken", "evaluate_clients": True}, "federate.evaluate_clients"),
+        ({"task": "Namesake"}, "task"),
         ({"task": "Namesake", "own_training": True}, "federate.own_training"),
     ],
 )

@@ -30,7 +30,7 @@ class Digits(digits_task.Digits):
         whole: Any = super().data(split)
         if split is not Split.TRAIN:
             return whole  # type: ignore[no-any-return]
-        return Shards(range(0, len(whole), SIZE), lambda start: Part(whole, start), SIZE)
+        return Shards(range(0, len(whole), SIZE), lambda start: Part(whole, start), SIZE, truncate=True)
 
 
 class InMemory(digits_task.Digits):

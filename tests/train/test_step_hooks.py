@@ -1,6 +1,5 @@
 """`Task.after_step`, `Task.initialise`, `sparse` and `watch` in whole runs."""
 
-import logging
 import math
 import os
 import random
@@ -18,7 +17,7 @@ from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import chart_h
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight.validate_spec import check
 from ripieno.orchestrator.runs.replay.weight_verification import replay
-from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.trainers import Context, load_task, run_kind
 from ripieno.trainers.hooks.dynamic_sparse_training import apportion
 from ripieno.trainers.rng_seeding import derive_seed
@@ -388,13 +387,11 @@ class Older(Task, Helpers):
         raise AssertionError
 
 
-def test_methods_of_older_tasks_are_not_called(tmp_path, caplog):
-    expected = run(tmp_path, DIGITS, train=TRAIN)[0].weights_sha256
-    with caplog.at_level(logging.WARNING, "ripieno"):
+def test_a_mere_namesake_is_refused_unless_its_run_is_stored(tmp_path):
+    with pytest.raises(SpecInvalid, match=r"Older\.initialise\(\)"):
         check(make_spec(tmp_path, f"{__name__}:Older", train=TRAIN))
-    assert "Older.after_step()" in caplog.text
-    assert "Older.initialise()" in caplog.text
-    assert run(tmp_path, f"{__name__}:Older", train=TRAIN)[0].weights_sha256 == expected
+    expected = run(tmp_path, DIGITS, train=TRAIN, behavior=7)[0].weights_sha256
+    assert run(tmp_path, f"{__name__}:Older", train=TRAIN, behavior=7)[0].weights_sha256 == expected
     older = run(tmp_path, f"{__name__}:Counting", train=TRAIN, behavior=1)[0].weights_sha256
     assert older == run(tmp_path, DIGITS, train=TRAIN, behavior=1)[0].weights_sha256
 

@@ -185,13 +185,19 @@ def test_sharegpt_rows_equal_their_messages(task):
     assert read_learned(task, row) == f"!{END}"
 
 
-def test_content_may_be_a_list_or_null_in_some_turns(task, caplog):
+def test_content_may_be_a_list_or_null_unless_it_is_written_as_python_code(task):
     calls = make_row({}, {})["messages"][1]["tool_calls"]
     parts = {"messages": [say("user", [{"type": "text", "text": "?"}]), say("assistant", "!")]}
     null = {"messages": [say("user", "?"), say("assistant", None, tool_calls=calls)]}
     rows = read_table(write_lines("chat.jsonl", [parts, null])).to_pylist()
-    assert [read_trained(task, row) for row in rows] == [render(task, parts), render(task, null)]
-    assert "`chat_template`" in caplog.text
+    assert read_trained(task, rows[1]) == render(task, null)
+    task.tokenizer.chat_template = TEMPLATES["plain"].replace("m.content", "m.get('content')")
+    for row, value in zip(rows, (r"\[\{'type'", "None"), strict=True):
+        with pytest.raises(ValueError, match=f"Python value {value}.*chat_template"):
+            read_trained(task, row)
+    task.tokenizer.chat_template = "{% for m in messages %}{{ m.content or m.tool_calls[0].function }}{% endfor %}"
+    with pytest.raises(ValueError, match=r"Python value \{'n': 1\} of message 2"):
+        read_trained(task, {"messages": make_row({"n": 1}, {})["messages"][:2]})
     task.tokenizer.chat_template = TEMPLATES["concatenates"]
     assert read_trained(task, rows[1]) == f"user:?{END}assistant:{END}"
     with pytest.raises(ValueError, match=r"row 2: .*content of message 1"):
@@ -203,6 +209,7 @@ def test_content_may_be_a_list_or_null_in_some_turns(task, caplog):
     [
         ({"messages": [say("user", "?"), say("assistant", "!", weight=0.5)]}, r"message 2.*weight 0\.5"),
         ({"messages": [say("user", "?"), say("assistant", "!", weight="0")]}, "message 2.*weight '0'"),
+        ({"messages": [say("user", "?", weight=1), say("assistant", "!")]}, "message 1.*'user'.*weight 1"),
         ({"messages": [say("user", "?"), say("assistant", "!", weight=0)]}, "every.*weight 0"),
         ({"conversations": [{"from": "narrator", "value": "?"}]}, "message 1.*'narrator'.*human"),
         ({"conversations": [{"from": "function_call", "value": "f()"}]}, "message 1.*JSON"),

@@ -218,27 +218,27 @@ def schedule_head(self):
 
 
 @pytest.mark.parametrize(
-    ("configure", "ignore", "frozen", "warns"),
+    ("configure", "ignore", "frozen", "omits"),
     [
         (optimize_head, (), [], True),
         (schedule_head, (), [], True),
-        (optimize_head, (), ["layers.1.*"], False),
+        (optimize_head, (), ["layers.1.*"], True),
         (optimize_head, ("configure_optimizers",), [], False),
         (lambda self: torch.optim.SGD(self.parameters()), (), [], False),
-        (lambda self: self.trainer.max_epochs, (), [], False),
+        (lambda self: None, (), [], False),
     ],
 )
-def test_parameters_that_configure_optimizers_leaves_out_are_named(
-    tmp_path, monkeypatch, caplog, configure, ignore, frozen, warns
+def test_parameters_that_configure_optimizers_leaves_out_are_frozen(
+    tmp_path, monkeypatch, configure, ignore, frozen, omits
 ):
     from tests.support.lightning_tasks import FromLightning, LitDigits
 
     monkeypatch.setattr(LitDigits, "configure_optimizers", configure)
     monkeypatch.setattr(FromLightning, "ignore", ignore)
     task = "tests.support.lightning_tasks:FromLightning"
-    check({**RUN, "task": task, "state": str(tmp_path), "train": {**RUN["train"], "frozen": frozen}})
-    assert ("layers.1.weight" in caplog.text) == warns
-    assert "layers.3" not in caplog.text
+    spec = check({**RUN, "task": task, "state": str(tmp_path), "train": {**RUN["train"], "frozen": frozen}})
+    layout = Context(FromLightning(), 0).model(spec.train.build_arguments).layout
+    assert set(layout.frozen) == ({"layers.1.weight", "layers.1.bias"} if omits else set())
 
 
 def test_a_hook_of_lightning_1_that_the_module_calls_itself_is_accepted():

@@ -24,7 +24,7 @@ from ripieno.trainers.tabular_files.csv_reader import Verbatim
 from ripieno.trainers.tabular_files.data_file_reader import detect_format
 from ripieno.trainers.tabular_files.json_column import JSON
 from ripieno.trainers.tabular_files.json_reader import JsonCells
-from ripieno.trainers.tabular_files.path_resolution import resolve_data_files
+from ripieno.trainers.tabular_files.path_resolution import ENCODING, DataFile, resolve_data_files
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.tasks.huggingface_chat import PROMPT
@@ -38,7 +38,11 @@ MEDIA_SUFFIXES = {
 
 
 def load_new_files(
-    task: Task, files: Sequence[str], keep: Sequence[str] | None, output_format: str = "parquet"
+    task: Task,
+    files: Sequence[str],
+    keep: Sequence[str] | None,
+    output_format: str = "parquet",
+    encoding: str = ENCODING,
 ) -> tuple[Any, Any]:
     """Return `Task.load_files` or else the files as the model reads them, and the table of the columns to copy.
 
@@ -57,23 +61,24 @@ def load_new_files(
                 )
             rows = [{task.media_column or task._media_kind: file} for file in media]
             return rows, pa.table({} if keep == () else {"file": media})
-        dataset, unread = _read_rows(task, files)
+        dataset, unread = _read_rows(task, resolve_data_files(files, encoding))
     elif dataset is None:
-        dataset = _read_like_test_data(task, files)
+        dataset = _read_like_test_data(task, files, encoding)
     if isinstance(dataset, ArrowData):
         unread, strings = dataset.list_unread_columns(), dataset._strings
     names = unread if keep is None else keep
+    tables = resolve_data_files(files, encoding) if names else []
     if not behaviors.copies_kept_columns_verbatim(task._compute.behavior) and names:
-        return dataset, _map_columns(files, names, strings)
+        return dataset, _map_columns(tables, names, strings)
     verbatim = Verbatim(names, behaviors.keeps_leading_spaces(task._compute.behavior))
     if output_format != "parquet":
         return dataset, pa.table(
-            {name: _copy_for_text(files, name, strings, verbatim, output_format) for name in names}
+            {name: _copy_for_text(tables, name, strings, verbatim, output_format) for name in names}
         )
-    return dataset, pa.table({name: _copy_cells(files, name, strings, verbatim) for name in names})
+    return dataset, pa.table({name: _copy_cells(tables, name, strings, verbatim) for name in names})
 
 
-def _read_like_test_data(task: Task, files: Sequence[str]) -> ArrowData:
+def _read_like_test_data(task: Task, files: Sequence[str], encoding: str) -> ArrowData:
     data = task.data(Split.TEST)
     while isinstance(data, Subset):
         data = data.dataset
@@ -117,9 +122,9 @@ def _list_media(patterns: Sequence[str], suffixes: Sequence[str]) -> list[str]:
     return [file for files in found.values() for file in files]
 
 
-def _read_rows(task: HuggingFaceTask, files: Sequence[str]) -> tuple[_Rows, list[str]]:
+def _read_rows(task: HuggingFaceTask, files: Sequence[DataFile]) -> tuple[_Rows, list[str]]:
     """Return the input columns as rows, and the names of the other columns."""
-    schemas = [map_data_file(file, CACHE.expanduser()).schema for file in resolve_data_files(files)]
+    schemas = [map_data_file(file, CACHE.expanduser()).schema for file in files]
     present = [name for name in list_data_columns(schemas[0]) if all(name in schema.names for schema in schemas)]
     names, trained = list(task.text), task._trained
     has_only_chat = names[0] not in present and any(name in present for name in CHAT_COLUMNS)
@@ -159,9 +164,9 @@ class _Rows:
         return self._table.slice(index, 1).to_pylist()[0]
 
 
-def _copy_cells(files: Sequence[str], name: str, strings: Collection[str], verbatim: Verbatim) -> Any:
+def _copy_cells(files: Sequence[DataFile], name: str, strings: Collection[str], verbatim: Verbatim) -> Any:
     """Return a column as it is written. That of a text file has a type only if the type keeps every cell."""
-    formats, typed = {detect_format(file.path) for file in resolve_data_files(files)}, None
+    formats, typed = {detect_format(file.path) for file in files}, None
     with suppress(DataInvalid):  # a column of mixed types
         typed = _map_columns(files, [name], strings, simplify=False)[name]
         if "CSV" not in formats:
@@ -172,10 +177,10 @@ def _copy_cells(files: Sequence[str], name: str, strings: Collection[str], verba
 
 
 def _copy_for_text(
-    files: Sequence[str], name: str, strings: Collection[str], verbatim: Verbatim, output_format: str
+    files: Sequence[DataFile], name: str, strings: Collection[str], verbatim: Verbatim, output_format: str
 ) -> Any:
     """Return a column for CSV or JSON Lines, in which each cell can have a type of its own."""
-    formats = {detect_format(file.path) for file in resolve_data_files(files)}
+    formats = {detect_format(file.path) for file in files}
     if "JSON" in formats or ("CSV" in formats and output_format == "csv"):
         return _map_columns(files, [name], JsonCells(verbatim, verbatim.leading_spaces), simplify=False)[name]
     return _copy_cells(files, name, strings, verbatim)
@@ -187,9 +192,11 @@ def _prints_as(values: Any, cells: Any) -> bool:
     return bool([None if value is None else str(value) for value in values.to_pylist()] == cells.to_pylist())
 
 
-def _map_columns(paths: Sequence[str], names: Sequence[str], strings: Collection[str], *, simplify: bool = True) -> Any:
+def _map_columns(
+    paths: Sequence[DataFile], names: Sequence[str], strings: Collection[str], *, simplify: bool = True
+) -> Any:
     """Return columns of files as a memory-mapped `pyarrow.Table`, with their nulls. Raises DataInvalid."""
-    files = [map_data_file(file, CACHE.expanduser(), strings) for file in resolve_data_files(paths)]
+    files = [map_data_file(file, CACHE.expanduser(), strings) for file in paths]
     schema = select_schema({file.file: file.schema for file in files}, names)
     kinds = {file.schema.field(names[0]).type for file in files if names[0] in file.schema.names}
     if not simplify and len(kinds) == 1 and pa.types.is_decimal(kind := kinds.pop()):

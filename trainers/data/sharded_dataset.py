@@ -7,6 +7,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice
+from time import perf_counter
 from typing import Any, TypeVar
 
 import numpy as np
@@ -14,9 +15,11 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, IterableDataset
 
+from ripieno._shared import behaviors
 from ripieno.trainers.data.batch_collation import CPU
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.rng_seeding import derive_seed, seed_shared_rngs
+from ripieno.trainers.stored_run_reading import get_reading_behavior
 
 P = TypeVar("P")
 
@@ -33,19 +36,25 @@ class Shards(Dataset[Any]):
 
     Args:
         parts: One argument of `read` per shard, such as a file name, URL or seed.
-        read: Returns a shard's samples: a map-style dataset, or a stream (IterableDataset or generator) whose first
-            `samples` items are loaded into memory. It must be deterministic; the global generators are seeded by the
-            shard's number.
+        read: Returns a shard's samples: a map-style dataset, or a stream (IterableDataset or generator) that is
+            loaded into memory. It must be deterministic; the global generators are seeded by the shard's number.
         samples: Number of samples in each shard, or one number for all.
+        truncate: Use only the first `samples` of a longer shard, such as an endless stream.
 
     Raises:
-        DataInvalid: `samples` is invalid or, when a shard is read, the shard is shorter than declared.
+        DataInvalid: `samples` is invalid or, when a shard is read, the shard has another length than declared.
     """
 
     def __init__(
-        self, parts: Sequence[P], read: Callable[[P], Dataset[Any] | Iterable[Any]], samples: int | Sequence[int]
+        self,
+        parts: Sequence[P],
+        read: Callable[[P], Dataset[Any] | Iterable[Any]],
+        samples: int | Sequence[int],
+        truncate: bool = False,
     ) -> None:
         self._parts, self._read = parts, read
+        self._truncates = truncate or not behaviors.rejects_long_shards(get_reading_behavior())
+        self._read_s = 0.0  # of the slowest shard so far
         self._sizes = [samples] * len(parts) if isinstance(samples, int) else list(samples)
         if len(self._sizes) != len(parts) or min(self._sizes, default=0) < 1:
             raise DataInvalid(
@@ -84,6 +93,15 @@ class Shards(Dataset[Any]):
         """Number of samples in the first shard."""
         return self._sizes[0]
 
+    def _check_sizes(self, budget_s: float) -> None:
+        """Read as many shards as the time allows, from the last, which differs most often. Raises DataInvalid."""
+        deadline_s = perf_counter() + budget_s
+        for part in reversed(range(len(self._parts))):
+            if perf_counter() + self._read_s > deadline_s:
+                return
+            if part not in self._held:
+                self._read_shard(part)
+
     def _get_shard(self, part: int) -> Any:
         if part not in self._held:
             if len(self._held) == CACHED_SHARDS:
@@ -93,14 +111,17 @@ class Shards(Dataset[Any]):
         return self._held[part]
 
     def _read_shard(self, part: int) -> Any:
-        size = self._sizes[part]
+        size, start_s = self._sizes[part], perf_counter()
         with seed_shared_rngs(derive_seed(0, "shard", part), CPU), _act_as_single_rank():
             samples: Any = self._read(self._parts[part])
             if isinstance(samples, IterableDataset) or not hasattr(samples, "__getitem__"):
-                samples = list(islice(samples, size))
+                samples = list(islice(samples, size if self._truncates else size + 1))
+        self._read_s = max(self._read_s, perf_counter() - start_s)
+        name, fix = f"part {part} ({self._parts[part]})", "set `samples` to each part's size"
         if len(samples) < size:
-            problem = f"has {len(samples):,} samples, but `samples` says {size:,}; set `samples` to each part's size"
-            raise DataInvalid(f"part {part} ({self._parts[part]})", problem)
+            raise DataInvalid(name, f"has {len(samples):,} samples, but `samples` says {size:,}; {fix}")
+        if len(samples) > size and not self._truncates:
+            raise DataInvalid(name, f"has more than {size:,} samples; {fix}, or drop the rest with truncate=True")
         return samples
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 import msgspec
@@ -17,13 +17,14 @@ from ripieno.trainers.determinism import Determinism, get_determinism, set_deter
 from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.distributed.rank_control_flow_check import Lockstep
 from ripieno.trainers.dry_run import model_and_data_checks
-from ripieno.trainers.dry_run.errors import USER_ERRORS, CheckFailed, TooFewSamples
+from ripieno.trainers.dry_run.errors import USER_ERRORS, CheckFailed, TooFewSamples, report_user_errors
 from ripieno.trainers.dry_run.hook_checks import check_hooks
 from ripieno.trainers.dry_run.input_and_report_types import DryRunPlan, Finding, FindingTopic, Metrics
 from ripieno.trainers.dry_run.model_and_data_checks import DRY_RUN_SAMPLES, pick_spaced_indices
 from ripieno.trainers.dry_run.state_dict_completeness import ModelPair, build_model_pair, require_no_hidden_state
 from ripieno.trainers.errors import FreezePatternUnmatched, ModelUnsupported
 from ripieno.trainers.models.flat_parameters import FlatModel
+from ripieno.trainers.optimizing.task_optimizer import resolve_optimizer
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.losses import compute_raw_loss, run_batch_backward
 from ripieno.trainers.tasks.task_base_class import Task
@@ -82,6 +83,7 @@ class _DryRun:
             pair = build_model_pair(self.context, self.plan)
         if pair is None:
             return
+        self._resolve_optimizers(pair.used)
         if pair.used.layout.parameters >= LARGE_MODEL_PARAMETERS:
             self.sizes = (2, DRY_RUN_SAMPLES)
             torch.set_num_threads(self.threads)
@@ -108,6 +110,13 @@ class _DryRun:
                 model_and_data_checks.check_classification(self.context, self.plan)
         if self.plan.trained_splits and not self.findings:
             self.context.task._warn_of_differences(pair.new)
+
+    def _resolve_optimizers(self, model: FlatModel) -> None:
+        resolved = {}
+        for name, settings in self.plan.optimizers.items():
+            with self._record_errors(FindingTopic.OPTIMIZER, name), report_user_errors("the task's optimizer"):
+                resolved[name] = resolve_optimizer(self.context.task, model.module, settings)
+        self.plan = replace(self.plan, optimizers=resolved)
 
     def _check_training(self, pair: ModelPair, split: Split, count: int) -> None:
         if not count:

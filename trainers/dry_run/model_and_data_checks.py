@@ -17,7 +17,7 @@ from ripieno.trainers.data.class_agreement import ClassesDiffer
 from ripieno.trainers.data.class_labels import LABEL_ATTRIBUTES
 from ripieno.trainers.data.dataset_comparison import fingerprint_batch
 from ripieno.trainers.data.dataset_interface import describe_dataset
-from ripieno.trainers.data.sharded_dataset import count_random_access
+from ripieno.trainers.data.sharded_dataset import Shards, count_random_access
 from ripieno.trainers.dry_run.errors import (
     USER_ERRORS,
     CheckFailed,
@@ -55,6 +55,9 @@ from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.training.vmap_forward_backward import check_vmap
 from ripieno.trainers.training.worker_context import Context
 
+SHARD_CHECK_S = 0.1
+"""Time for comparing a split's shards with their declared sizes. The others are compared when the run reads them."""
+
 DRY_RUN_SAMPLES = 8
 """Samples in a dry-run batch, spread over the split. If these fail, a full batch decides."""
 
@@ -76,6 +79,9 @@ def count_samples(context: Context, split: Split) -> int:
     if count:
         load = load_checked_batch if context.collate is default_collate else _try_collate
         load(context, split, pick_spaced_indices(dataset, DRY_RUN_SAMPLES))
+        if isinstance(dataset, Shards):
+            with report_user_errors(call):
+                dataset._check_sizes(SHARD_CHECK_S)
         task = context.task
         if (
             isinstance(task, HuggingFaceTask)

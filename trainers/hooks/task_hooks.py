@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from inspect import isroutine
 from numbers import Real
 from typing import Any
 
@@ -13,7 +12,7 @@ from torch import Tensor, nn
 from ripieno.trainers.errors import HookInvalid, ModelChanged
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
-from ripieno.trainers.tasks.after_step_context import Step, has_hook_signature
+from ripieno.trainers.tasks.after_step_context import Step
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.device_transfer import Scalar
@@ -22,15 +21,9 @@ from ripieno.trainers.training.epoch_batches import count_blocks, get_block
 from ripieno.trainers.training.worker_context import Context
 
 
-def overrides(task: Task, name: str) -> bool:
-    """Return whether the task has its own method with a hook's name, whatever its arguments."""
-    method = getattr(task, name)
-    return getattr(method, "__func__", None) is not getattr(Task, name) and isroutine(method)
-
-
 def has_hook(task: Task, name: str) -> bool:
     """Return whether the run calls the task's method `name`."""
-    return task._compute.hooks.enabled and overrides(task, name) and has_hook_signature(getattr(task, name), name)
+    return task._compute.hooks.enabled and task._defines_hook(name)
 
 
 def call_after_step(module: nn.Module, step: Step, context: Context) -> dict[str, Scalar]:

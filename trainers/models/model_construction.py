@@ -20,10 +20,13 @@ from ripieno.trainers.models.reserved_kwarg_names import (
     KIND,
     MEMBERS,
     OUTPUTS,
+    UNCONFIGURED,
     VALUES,
     strip_freeze_patterns,
 )
 from ripieno.trainers.models.supernet_module import Supernet
+from ripieno.trainers.optimizing.task_optimizer import Length
+from ripieno.trainers.stored_run_reading import read_as
 from ripieno.trainers.tasks.output_kinds import OUTPUT_KINDS
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.weights.quantized_parameters import prepare_quantized
@@ -55,9 +58,14 @@ def build_model(task: Task, arguments: Mapping[str, Any]) -> nn.Module:
                 return Quantiles(members, task.quantiles)
             return Stacked(members, arguments[OUTPUTS], **options)
         return Ensemble(members, **options)
-    model = task.model(**strip_freeze_patterns(arguments))
+    with read_as(task._compute.behavior):
+        model = task.model(**strip_freeze_patterns(arguments))
     for pattern in arguments.get(FROZEN, ()):
-        _freeze(model, pattern)
+        if pattern != UNCONFIGURED:
+            _freeze(model, pattern)
+        elif configured := task._configure_optimizers(model, Length()):
+            for parameter in configured.list_omitted(model):
+                parameter.requires_grad_(False)
     if isinstance(model, nn.Module):  # the dry run reports anything else
         prepare_quantized(model)
         store_complex_as_real(model)

@@ -24,6 +24,12 @@ architectures as pairs of changed arguments and removed names."""
 FROZEN = "frozen.parameters"
 """Glob patterns of the parameters to freeze."""
 
+CONFIGURED = "configure_optimizers"
+"""As the name of an optimizer or a scheduler: the one that the task configures itself."""
+
+UNCONFIGURED = f"not in {CONFIGURED}"
+"""As a pattern to freeze: the parameters that the task's own optimizer leaves out."""
+
 
 def strip_freeze_patterns(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments without the freeze patterns, which do not matter after training."""

@@ -11,6 +11,7 @@ from ripieno.trainers.hooks.step_hooks import FlatStep, step_with_hooks
 from ripieno.trainers.optimizing.functional_optimizer import Stepper
 from ripieno.trainers.optimizing.lr_schedules import Scheduled
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.scheduled_options import compute_scheduled_options
 from ripieno.trainers.training.training_loop_options import StepOptions
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
@@ -88,7 +89,7 @@ def _get_step_options(request: UpdateParams, stepper: Stepper, context: Context)
     """Return the optimizer's options for this step, after the schedule and `lr_factor`."""
     options = dict(stepper.options)
     if request.scheduled is not None:
-        options.update(context.scheduled(request.scheduled, request.optimizer))
+        options.update(compute_scheduled_options(context, request.scheduled, request.optimizer, request.model))
     if request.lr_factor != 1:
         options["lr"] *= request.lr_factor
     return options

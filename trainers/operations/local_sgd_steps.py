@@ -23,6 +23,7 @@ from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.deterministic_sums import squared_norm
 from ripieno.trainers.tensors.device_transfer import copy_to_host, read_scalars
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.scheduled_options import compute_scheduled_options
 from ripieno.trainers.training.training_step import (
     BackwardOptions,
     Batch,
@@ -113,7 +114,11 @@ def run_local_steps(inputs: Mapping[str, Tensors], params: Mapping[str, Json], c
 def take_local_steps(step: TrainingStep, request: LocalStepsParams) -> tuple[dict[str, float], set[int]]:
     """Train until done or canceled. Return the metrics, and the indices of the parameters that had a gradient."""
     context, results, used = step.context, list[BatchResult](), set[int]()
-    options = context.scheduled(request.scheduled, request.optimizer) if request.scheduled else None
+    options = (
+        compute_scheduled_options(context, request.scheduled, request.optimizer, request.model)
+        if request.scheduled
+        else None
+    )
     with step.seed_rngs(context.work_id if request.chance is None else request.chance):
         for result in step.run(Batch(indices, request.progress, options) for indices in request.batches(context)):
             results.append(result)

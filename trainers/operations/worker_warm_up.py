@@ -13,6 +13,7 @@ from torch import nn
 
 from ripieno._shared.pass_sizes import TRAINING
 from ripieno._shared.run_logging import mute_logging
+from ripieno.trainers.models.reserved_kwarg_names import CONFIGURED
 from ripieno.trainers.operations.operation_interface import Json, Outputs, ResultSchema
 from ripieno.trainers.optimizing.optimizer_construction import make_optimizer
 from ripieno.trainers.tasks.dataset_splits import Split
@@ -68,7 +69,7 @@ def _prepare_worker(request: PrepareParams, context: Context) -> Mapping[str, fl
     metrics = {f"{split}_samples": float(context.samples(split)) for split in request.splits}
     for split in request.splits if request.same_data else ():
         metrics |= context.fingerprint_split(split)
-    if request.optimizer is not None:
+    if request.optimizer is not None and request.optimizer["name"] != CONFIGURED:
         make_optimizer(request.optimizer, [nn.Parameter(torch.zeros(1))])
     if request.model is None:
         return metrics

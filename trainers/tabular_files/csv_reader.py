@@ -18,7 +18,7 @@ import pyarrow.compute as pc
 
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.tabular_files.column_types import INDEX_COLUMN, mark_unreadable
-from ripieno.trainers.tabular_files.path_resolution import get_suffix
+from ripieno.trainers.tabular_files.path_resolution import ENCODING, get_suffix
 from ripieno.trainers.tabular_files.text_decoding import open_text
 
 SEPARATORS = "\t;|,"  # ties go to the first, because commas also occur in numbers
@@ -65,7 +65,7 @@ class Delimited(NamedTuple):
     lines: Sequence[int]
 
 
-def read_delimited(file: Path, strings: Collection[str] = ()) -> Delimited:
+def read_delimited(file: Path, strings: Collection[str] = (), encoding: str = ENCODING) -> Delimited:
     """Read a CSV or TSV file with a header row, skipping empty rows and titles above the header.
 
     Args:
@@ -73,7 +73,7 @@ def read_delimited(file: Path, strings: Collection[str] = ()) -> Delimited:
     Raises:
         DataInvalid: The file has no header, or a row does not match it.
     """
-    text = open_text(file)
+    text = open_text(file, encoding)
     limit = csv.field_size_limit(sys.maxsize)
     try:
         separator = _detect_separator(text, file)

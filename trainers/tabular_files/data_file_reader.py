@@ -14,19 +14,29 @@ from ripieno.trainers.errors import DataInvalid, suggest_name
 from ripieno.trainers.tabular_files.column_types import conform_batch, list_data_columns, select_schema, simplify_type
 from ripieno.trainers.tabular_files.csv_reader import read_delimited
 from ripieno.trainers.tabular_files.json_reader import read_json_records
-from ripieno.trainers.tabular_files.path_resolution import FORMATS, DataFile, Paths, get_suffix, resolve_data_files
+from ripieno.trainers.tabular_files.path_resolution import (
+    ENCODING,
+    FORMATS,
+    DataFile,
+    Paths,
+    get_suffix,
+    resolve_data_files,
+)
 
 BATCH_ROWS = 1_024  # bounds the memory of a conversion, and does not slow down access
 END_OF_STREAM = b"\xff\xff\xff\xff\0\0\0\0"
 
 
-def read_table(path: Paths, columns: Sequence[str] = (), strings: Collection[str] = ()) -> Any:
+def read_table(
+    path: Paths, columns: Sequence[str] = (), strings: Collection[str] = (), encoding: str = ENCODING
+) -> Any:
     """Load CSV, TSV, JSON, JSON Lines, Parquet or Arrow files into memory.
 
     Args:
         path: A file, glob or folder, or a list of these.
         columns: Columns to read. Default: all except a pandas index.
         strings: Columns of CSV and JSON files to read as strings, even if they look like numbers.
+        encoding: Encoding of CSV and JSON files, such as "cp1252" or "utf-16".
 
     Returns:
         A `pyarrow.Table`. Categories are replaced by their values, and empty cells are nulls. `to_pylist` returns
@@ -35,7 +45,7 @@ def read_table(path: Paths, columns: Sequence[str] = (), strings: Collection[str
     Raises:
         DataInvalid: A file or column is missing, damaged or ambiguous.
     """
-    files = resolve_data_files(path)
+    files = resolve_data_files(path, encoding)
     tables = {}
     for file in files:
         with translate_arrow_errors(file.path):
@@ -64,7 +74,8 @@ def read_batches(file: DataFile, strings: Collection[str] = ()) -> tuple[Any, It
         parquet = pq.ParquetFile(file.path, page_checksum_verification=True)
         schema, batches = parquet.schema_arrow, parquet.iter_batches(BATCH_ROWS)
     else:
-        table = read_json_records(file.path, strings) if found == "JSON" else read_delimited(file.path, strings).table
+        arguments = file.path, strings, file.encoding
+        table = read_json_records(*arguments) if found == "JSON" else read_delimited(*arguments).table
         schema, batches = table.schema, iter(table.to_batches(BATCH_ROWS))
     added = {name: pa.scalar(value) for name, value in file.partition.items() if name not in schema.names}
     # a decimal may not fit its simpler type, which matters only if the column is selected

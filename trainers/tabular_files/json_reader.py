@@ -23,7 +23,7 @@ from ripieno.trainers.tabular_files.csv_reader import Verbatim
 from ripieno.trainers.tabular_files.json_column import JSON, make_json_array
 from ripieno.trainers.tabular_files.json_shape import MAX_FIELDS_PER_KEY, ColumnShape
 from ripieno.trainers.tabular_files.leaf_layout import LEAF_COLUMNS, is_leaf, iterate_leaf_records, narrow_floats
-from ripieno.trainers.tabular_files.path_resolution import get_suffix
+from ripieno.trainers.tabular_files.path_resolution import ENCODING, get_suffix
 from ripieno.trainers.tabular_files.text_decoding import open_text
 
 CHUNK_RECORDS = 1_024  # held as Python objects at a time
@@ -36,7 +36,7 @@ class JsonCells(Verbatim):
     """Columns whose cells keep their own types: a JSON file's are read as `JSON`, and a CSV file's as `Verbatim`."""
 
 
-def read_json_records(file: Path, strings: Collection[str] = ()) -> Any:
+def read_json_records(file: Path, strings: Collection[str] = (), encoding: str = ENCODING) -> Any:
     """Read objects, one per line or in an array, as a table. A missing key is a null.
 
     A .json file may also hold the array under one key, a table in a layout of pandas' `to_json`, or LEAF's users.
@@ -48,11 +48,11 @@ def read_json_records(file: Path, strings: Collection[str] = ()) -> Any:
         DataInvalid: The file is not JSON, or does not hold objects.
     Cost: The file is parsed a second time if it has a `JSON` column.
     """
-    records, leaf = _open_records(open_text(file), file)
+    records, leaf = _open_records(open_text(file, encoding), file)
     columns = _read_columns(_require_objects(records, file), strings, LEAF_COLUMNS if leaf else ())
     if not columns.rows and not leaf:
         raise DataInvalid(str(file), "the file holds no records")
-    pairs = columns.finish(lambda: _open_records(open_text(file), file)[0])
+    pairs = columns.finish(lambda: _open_records(open_text(file, encoding), file)[0])
     if leaf:
         pairs = [(field.with_type(narrow_floats(field.type)), column) for field, column in pairs]
     arrays = [column if column.type == field.type else column.cast(field.type) for field, column in pairs]

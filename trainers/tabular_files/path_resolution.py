@@ -11,12 +11,17 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 from urllib.parse import unquote
 
+from ripieno._shared import behaviors
 from ripieno._shared.run_logging.data_files import report_data_files
 from ripieno._shared.uri_detection import describe_uri
 from ripieno.trainers.errors import DataInvalid
+from ripieno.trainers.stored_run_reading import UNDECLARED, get_reading_behavior
 
 Paths: TypeAlias = str | Path | Sequence[str | Path]
 """A file, a glob or a folder, or a list of these."""
+
+ENCODING = "utf-8-sig"
+"""The default encoding of text files: UTF-8, with or without a byte order mark."""
 
 FORMATS = {
     ".arrow": "Arrow",
@@ -41,9 +46,10 @@ class DataFile(NamedTuple):
 
     path: Path
     partition: Mapping[str, str | int | None] = {}
+    encoding: str = ENCODING
 
 
-def resolve_data_files(path: Paths) -> list[DataFile]:
+def resolve_data_files(path: Paths, encoding: str = ENCODING) -> list[DataFile]:
     """List one or more files of one format.
 
     Globs and folders are sorted by name, and a `save_to_disk` folder follows its state.json. Only subfolders named
@@ -55,7 +61,9 @@ def resolve_data_files(path: Paths) -> list[DataFile]:
     if not isinstance(path, str | os.PathLike):
         if not path:
             raise DataInvalid("[]", "the list of data files is empty; give at least one path")
-        return [file for item in path for file in resolve_data_files(item)]
+        return [file for item in path for file in resolve_data_files(item, encoding)]
+    if encoding == ENCODING and not behaviors.requires_declared_encoding(get_reading_behavior()):
+        encoding = UNDECLARED
     if why := describe_uri(path):
         raise DataInvalid("path", why)
     root = Path(path).expanduser()
@@ -74,7 +82,7 @@ def resolve_data_files(path: Paths) -> list[DataFile]:
     report_data_files(files)
     names = [Path(os.path.relpath(file, root)) for file in files]
     _require_one_split(str(path), names)
-    return list(map(DataFile, files, _parse_partitions(names)))
+    return [DataFile(*pair, encoding) for pair in zip(files, _parse_partitions(names), strict=True)]
 
 
 def get_suffix(file: Path) -> str:

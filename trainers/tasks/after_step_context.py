@@ -10,8 +10,13 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from ripieno._shared import behaviors
+
 HOOK_ARGUMENTS = {"after_step": ("model", "step"), "initialise": ("model", "batches")}
-"""The hooks and their arguments. Tasks older than the hooks may use these method names for something else."""
+"""The hooks of a training and their arguments."""
+
+CLIENT_ARGUMENTS = {"fit_client": ("model", "data"), "evaluate_client": ("model", "data")}
+"""The hooks of a federated client and their arguments."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,11 +41,19 @@ class Step:
     state: Callable[[nn.Parameter], Mapping[str, Tensor]] = lambda parameter: {}
 
 
-@lru_cache(maxsize=4)
-def has_hook_signature(method: Callable[..., Any], name: str) -> bool:
-    """Return whether a bound method takes the hook's arguments, by name or as `*args`."""
+@lru_cache(maxsize=8)
+def has_hook_signature(method: Callable[..., Any], name: str, behavior: int) -> bool:
+    """Return whether a bound method takes the hook's arguments by position.
+
+    It does not if they would fill an optional parameter of another name, or one that has the other argument's name.
+    """
+    names = (HOOK_ARGUMENTS | CLIENT_ARGUMENTS)[name]
     try:
-        bound = inspect.signature(method).bind(*HOOK_ARGUMENTS[name])
+        signature = inspect.signature(method)
+        bound = signature.bind(*names).arguments
     except (TypeError, ValueError):
         return False
-    return all(key.strip("_") in (value, "args", "") for key, value in bound.arguments.items())
+    renamed = [signature.parameters[key] for key, value in bound.items() if key.strip("_") not in (value, "args", "")]
+    if behaviors.calls_hooks_by_position(behavior):
+        return all(found.default is found.empty and found.name.strip("_") not in names for found in renamed)
+    return not renamed if name in HOOK_ARGUMENTS else tuple(key.strip("_") for key in signature.parameters) == names

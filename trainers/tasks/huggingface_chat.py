@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, Any
@@ -96,10 +98,10 @@ def _split_answers(task: HuggingFaceTask, messages: list[Any]) -> tuple[list[int
             )
         if message["role"] == "assistant":
             (skipped if weight == 0 else learned).append(number)
-        elif weight:
-            task._warn_once(
-                f"a {message['role']!r} turn has the weight 1, but only the assistant's turns are learned. Remove that "
-                "weight, or set it to 0."
+        elif weight and behaviors.rejects_garbled_chats(task._compute.behavior):
+            raise ValueError(
+                f"message {number + 1} is a {message['role']!r} turn with the weight 1, but only the assistant's turns "
+                "are learned; remove that weight, or set it to 0"
             )
     if skipped and not learned:
         raise ValueError("every 'assistant' turn has the weight 0; give one the weight 1, or remove the row")
@@ -120,7 +122,8 @@ def _mark_answers(
     apply = partial(tokenizer.apply_chat_template, **arguments)
     render = partial(apply, tokenize=False)
     text = render(messages)
-    _warn_about_printed_values(task, render, messages, text)
+    if behaviors.rejects_garbled_chats(task._compute.behavior):
+        _reject_printed_values(render, messages, text)
     tagged = None
     if re.search(r"\{%-?\s*generation\s*-?%\}", tokenizer.get_chat_template(tools=arguments["tools"])):
         tagged = apply(messages, return_dict=True, return_assistant_tokens_mask=True)
@@ -150,20 +153,26 @@ def _select_tagged(tagged: list[int], learned: list[bool], skipped: list[bool]) 
     return selected
 
 
-def _warn_about_printed_values(
-    task: HuggingFaceTask, render: Callable[..., str], messages: list[Any], text: str
-) -> None:
-    """Warn if the template writes a null or a list of parts in Python's notation."""
+def _reject_printed_values(render: Callable[..., str], messages: list[Any], text: str) -> None:
+    """Raise ValueError if the template writes a turn's content, or the arguments of its calls, in Python's notation."""
     for number, message in enumerate(messages):
-        content = message.get("content", "")
-        if not isinstance(content, list | None) or message["role"] == "tool" or str(content) not in text:
-            continue
-        emptied = [*messages[:number], {**message, "content": ""}, *messages[number + 1 :]]
-        if content is not None or render(emptied).count("None") < text.count("None"):
-            form = "a null content as 'None'" if content is None else "a content that is a list as Python code"
-            task._warn_once(
-                f"the chat template writes {form} into the training text. Write the content as a string, or set "
-                "`chat_template` in the task to a template that reads it."
+        calls = (call.get("function", call) for call in message.get("tool_calls") or () if isinstance(call, Mapping))
+        arguments = [call.get("arguments") for call in calls if isinstance(call, Mapping)]
+        content = "" if message["role"] == "tool" else message.get("content", "")  # a tool's result has any form
+        for value in (content, *filter(None, arguments)):
+            if not isinstance(value, list | dict | None) or str(value) not in text:
+                continue
+            if value is not content and str(value) == json.dumps(value, ensure_ascii=False, default=str):
+                continue
+            emptied = {**message, "content": ""} if value is content else {**message, "tool_calls": []}
+            if value is None or value is not content:  # another turn may have the same characters
+                with suppress(TemplateError):
+                    others = render([*messages[:number], emptied, *messages[number + 1 :]])
+                    if others.count(str(value)) >= text.count(str(value)):
+                        continue
+            raise ValueError(
+                f"the chat template writes the Python value {value!r:.60} of message {number + 1} into the training "
+                "text; write the value as a string, or set `chat_template` in the task to a template that reads it"
             )
 
 

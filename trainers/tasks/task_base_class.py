@@ -17,7 +17,7 @@ from ripieno._shared import behaviors
 from ripieno.trainers.model_execution_options import ComputeOptions
 from ripieno.trainers.model_interface import ModelInterface
 from ripieno.trainers.standalone_predictor import LOGITS, VALUES
-from ripieno.trainers.tasks.after_step_context import HOOK_ARGUMENTS, Step
+from ripieno.trainers.tasks.after_step_context import CLIENT_ARGUMENTS, HOOK_ARGUMENTS, Step, has_hook_signature
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.default_prediction_columns import Targets, make_columns_with_logits, make_default_columns
 from ripieno.trainers.tasks.example_model_inputs import Call, record_call, record_inference_call, record_prediction_call
@@ -36,6 +36,7 @@ from ripieno.trainers.tasks.model_outputs import get_class_scores
 from ripieno.trainers.tasks.output_kinds import find_output_kind
 
 if TYPE_CHECKING:
+    from ripieno.trainers.optimizing.task_optimizer import Configured, Length
     from ripieno.trainers.tasks.previous_stage_outputs import Previous
 
 
@@ -81,7 +82,7 @@ class Task(ABC):
     def __init_subclass__(cls, **arguments: Any) -> None:
         """Keep the empty hooks from hiding attributes of the same names in a base class that is listed after Task."""
         super().__init_subclass__(**arguments)
-        for name in (*HOOK_ARGUMENTS, "fit_client", "evaluate_client"):
+        for name in (*HOOK_ARGUMENTS, *CLIENT_ARGUMENTS):
             owners = [base for base in cls.__mro__ if name in vars(base)]
             if owners[0] is Task and len(owners) > 1:
                 setattr(cls, name, vars(owners[1])[name])
@@ -359,12 +360,19 @@ class Task(ABC):
         """
         raise NotImplementedError
 
-    def _defines_client_method(self, name: str) -> bool:
-        """Return whether the task has its own `fit_client` or `evaluate_client`, and not a mere namesake."""
+    def _overrides_hook(self, name: str) -> bool:
+        """Return whether the task has its own method with a hook's name, whatever its arguments."""
         method = getattr(self, name)
-        if not inspect.isroutine(method) or getattr(method, "__func__", None) is getattr(Task, name):
-            return False
-        return [argument.strip("_") for argument in inspect.signature(method).parameters] == ["model", "data"]
+        is_method = inspect.isroutine(method) or (
+            callable(method) and behaviors.calls_hooks_by_position(self._compute.behavior)
+        )
+        return is_method and getattr(method, "__func__", None) is not getattr(Task, name)
+
+    def _defines_hook(self, name: str) -> bool:
+        """Return whether the task has its own hook, which can be called."""
+        return self._overrides_hook(name) and has_hook_signature(getattr(self, name), name, self._compute.behavior)
+
+    _defines_client_method = _defines_hook
 
     @property
     def _has_custom_loss(self) -> bool:
@@ -386,6 +394,10 @@ class Task(ABC):
     @property
     def _has_custom_collate(self) -> bool:
         return type(self).collate is not Task.collate
+
+    def _configure_optimizers(self, model: nn.Module, length: Length) -> Configured | None:
+        """Return a new optimizer and scheduler, if another library's model defines them. Raises OptimizerInvalid."""
+        return None
 
     def _imply_output_kind(self, model: nn.Module) -> str:
         """Return what the model returns, if that follows from a loss of Ripieno or of a library; else ""."""

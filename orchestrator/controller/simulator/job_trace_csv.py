@@ -17,6 +17,7 @@ from ripieno.orchestrator.errors import BadInput
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.tabular_files.column_types import get_problem
 from ripieno.trainers.tabular_files.csv_reader import read_delimited
+from ripieno.trainers.tabular_files.path_resolution import ENCODING
 
 T = TypeVar("T")
 
@@ -75,9 +76,9 @@ class _Column:
         return parsed
 
 
-def read_trace(file: Path) -> Sequence[Arrival]:
+def read_trace(file: Path, encoding: str = ENCODING) -> Sequence[Arrival]:
     """Read the jobs that use GPUs, in arrival order, with times relative to the first. Raises TraceInvalid."""
-    columns = _read_columns(file)
+    columns = _read_columns(file, encoding)
     times_s, durations = _parse_times(columns["submitted"], columns["duration"]), columns["duration"]
     lengths = durations.parse(_parse_amount, "a number >= 0")
     gpus = columns["gpus"].parse(_parse_count, "an integer >= 0")
@@ -94,9 +95,9 @@ def read_trace(file: Path) -> Sequence[Arrival]:
     return [job._replace(arrived_s=job.arrived_s - jobs[0].arrived_s) for job in jobs]
 
 
-def _read_columns(file: Path) -> dict[str, _Column]:
+def _read_columns(file: Path, encoding: str) -> dict[str, _Column]:
     try:
-        table, lines = read_delimited(file)
+        table, lines = read_delimited(file, (), encoding)
     except DataInvalid as error:
         raise TraceInvalid(str(file), 0, error.problem) from error
     fields = {field.name.lower(): field for field in table.schema}

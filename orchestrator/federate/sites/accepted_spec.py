@@ -20,6 +20,7 @@ from ripieno.orchestrator.federate.strategy.secure_aggregation import KINDS as S
 from ripieno.orchestrator.federate.strategy.secure_aggregation import compute_threshold
 from ripieno.orchestrator.federate.strategy.settings_and_metrics import build_local_params
 from ripieno.orchestrator.federate.verb_definition import build_preparation, build_settings
+from ripieno.orchestrator.runtime.verb.task_training_settings import choose_training_settings
 from ripieno.orchestrator.runtime.workers.worker_process_setup import SERVES_GUARDED_SITES, TaskSettings
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.fallback_values import apply_fallback
@@ -97,6 +98,10 @@ class AcceptedWork:
     def __init__(self, spec: Spec, name: str, context: Context) -> None:
         for default in [*choose_task_defaults(spec, context)]:
             spec = apply_fallback(spec, default)
+        for chosen in [*choose_training_settings(spec, context)]:
+            if not chosen.fallback:
+                raise Refusal(chosen.message.rstrip("."))
+            spec = apply_fallback(spec, chosen)
         assert spec.federate is not None
         if spec.federate.own_training and spec.federate.local.privacy:
             raise Refusal("federate.local.privacy does not apply to the site's task, which has a method fit_client")

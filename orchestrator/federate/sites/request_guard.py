@@ -79,7 +79,7 @@ class RequestGuard:
         self._records = records
         self._memory = memory
         self._notify = notify
-        self._has_fit_client = context.task._defines_client_method("fit_client")
+        self._has_fit_client = context.task._defines_hook("fit_client")
         context = replace(context, interrupted=self._check_interrupted, site_states=memory.client_states)
         self._execute = make_executor(SharedValues(session.folder), context, self._run_operation)
         self._shown: dict[str, dict[str, Any]] = {}  # the printed settings, by operation

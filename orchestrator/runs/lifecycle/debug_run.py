@@ -108,10 +108,10 @@ def check_for_debugging(spec_input: SpecInput) -> Spec:
 
 
 def _check_without_dry_run(spec: Spec) -> Sequence[Violation]:
-    """Check the spec's inputs. Make a silent dry run only to choose the metric, or for a federation's clients."""
+    """Check the spec's inputs. Make a silent dry run only to choose the metric, or what the task decides."""
     stages = [preview_stage(spec, number) for number in range(len(spec.then) + 1)]
     has_natural_clients = any(stage.federate and stage.federate.partition.natural for stage in stages)
-    asks_task = has_natural_clients or any(map(_has_own_training, stages))
+    asks_task = has_natural_clients or any(map(_has_own_settings, stages))
     plans = filter(None, (get_verb(stage).dry_run(stage) for stage in stages))
     chosen = (metric for plan in plans for _, metric in plan.metrics)
     if all("metric" in metric.model_fields_set for metric in chosen) and not asks_task:
@@ -123,13 +123,14 @@ def _check_without_dry_run(spec: Spec) -> Sequence[Violation]:
         return [*check_without_task(spec), *(violation for violation in found if violation.fallback)]
 
 
-def _has_own_training(stage: Spec) -> bool:
+def _has_own_settings(stage: Spec) -> bool:
     from ripieno.trainers import load_task
+    from ripieno.trainers.tasks.lightning import LightningTask
 
-    if stage.federate is None or stage.federate.own_training is not None:
-        return bool(stage.federate and stage.federate.own_training)
+    if stage.federate and stage.federate.own_training:
+        return True
     try:
-        return detects_own_training(stage, load_task(stage.task))
+        return isinstance(task := load_task(stage.task), LightningTask) or detects_own_training(stage, task)
     except (Exception, SystemExit):  # the run raises it again, in the debugger
         return False
 

@@ -22,6 +22,7 @@ from ripieno.orchestrator.engine.storage.uris import is_object_store, join_uri, 
 from ripieno.orchestrator.errors import BadInput, StorageInvalid, StorageUnavailable
 from ripieno.orchestrator.federate.own_training_checks import choose_task_defaults
 from ripieno.orchestrator.runs.preflight.exception_conversion import run_guarded
+from ripieno.orchestrator.runs.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.runtime.user_code.callback_loading import check_callbacks
 from ripieno.orchestrator.search.autohas.weight_sharing_checks import choose_short_runs
@@ -128,6 +129,7 @@ def _check_stages(spec: Spec, *, use_gpu: bool = False, loads_task: bool = True)
     from ripieno.orchestrator.runs.preflight.check_yaml_booleans import check_booleans
     from ripieno.orchestrator.runs.preflight.dry_run import dry_run_stages
     from ripieno.orchestrator.runtime.models.previous_stage_artifacts import map_previous_files
+    from ripieno.orchestrator.runtime.verb.task_training_settings import choose_training_settings, list_inherited_models
     from ripieno.orchestrator.runtime.workers.model_loading import open_previous
     from ripieno.trainers.devices import find_accelerator
 
@@ -160,6 +162,18 @@ def _check_stages(spec: Spec, *, use_gpu: bool = False, loads_task: bool = True)
             if context is None
             else [*_check_model_arguments(context.task, stage), *check_booleans(context.task, stage)]
         )
+        if context is not None and not arguments:
+            before = spec
+            for chosen in [*choose_training_settings(stage, context, list_inherited_models(spec, number))]:
+                if not chosen.fallback:
+                    arguments.append(chosen)
+                    continue
+                located = chosen._replace(paths=((*prefix, *chosen.paths[0]),))
+                yield located
+                spec = apply_fallback(spec, located)
+            if spec is not before:  # the rules have seen Ripieno's defaults so far
+                stage, known = preview_stage(spec, number), [*validate_spec(before)]
+                yield from (conflict for conflict in validate_spec(spec) if conflict not in known)
         skips_dry_run |= bool(arguments)
         if stage.previous == UNFINISHED:  # the task's code needs what the previous stage has yet to produce
             context = None

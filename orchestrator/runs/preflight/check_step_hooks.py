@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator
 
 from ripieno._shared import behaviors
@@ -15,27 +14,27 @@ from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_
 from ripieno.trainers import Context, Task
 from ripieno.trainers.errors import HookInvalid
 from ripieno.trainers.hooks.hook_parameter_selection import select_parameters
-from ripieno.trainers.hooks.task_hooks import has_hook, overrides
-from ripieno.trainers.tasks.after_step_context import HOOK_ARGUMENTS
+from ripieno.trainers.hooks.task_hooks import has_hook
+from ripieno.trainers.tasks.after_step_context import CLIENT_ARGUMENTS, HOOK_ARGUMENTS
 
 DENSE = 0.99
 """A tensor with a larger fraction of nonzero elements has not been pruned."""
 
 
 def check_hook_support(stage: Spec, task: Task, prefix: Keys, task_keys: Keys) -> Iterator[Violation]:
-    """Reject options under which a hook would not be called. Warn of a mere namesake, and of waits for stragglers."""
+    """Reject a hook that cannot be called, and options under which it would not be. Warn of waits for stragglers."""
     hooks = HOOK_ARGUMENTS if behaviors.calls_step_hooks(stage.behavior) else {}
-    for name, arguments in hooks.items():
+    clients = CLIENT_ARGUMENTS if stage.federate and stage.federate.own_training is not False else {}
+    for name, arguments in (hooks | clients).items() if behaviors.calls_hooks_by_position(stage.behavior) else ():
+        if task._overrides_hook(name) and not task._defines_hook(name) and not (stage.predict or stage.compress):
+            why = (
+                f"has a method {type(task).__name__}.{name}() that cannot be called as this hook. Give it the "
+                f"arguments (self, {', '.join(arguments)}) or, if it is no hook, another name."
+            )
+            yield reject(task_keys, why)
+    for name in (name for name in hooks if has_hook(task, name)):
         method = f"{type(task).__name__}.{name}()"
-        if not has_hook(task, name):
-            if overrides(task, name) and task_keys[:-1] == prefix:  # once, at the stage that names the task
-                logging.getLogger("ripieno").warning(
-                    "warning: Ripieno does not call %s as a training hook, because its arguments are not (self, %s). "
-                    "If it is meant as a hook, use these argument names. Otherwise, rename the method.",
-                    method,
-                    ", ".join(arguments),
-                )
-        elif (conflict := find_hook_conflict(stage, has_step_hooks=name == "after_step")) is not None:
+        if (conflict := find_hook_conflict(stage, has_step_hooks=name == "after_step")) is not None:
             why = f"cannot be combined with the hook {method}. Remove {format_keys(conflict)} or the hook."
             yield reject((*prefix, *conflict), why, task_keys)
         elif name == "after_step":

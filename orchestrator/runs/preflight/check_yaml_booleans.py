@@ -6,7 +6,6 @@ YAML 1.2 reads `no` and `off` as strings, and every non-empty string is true in 
 from __future__ import annotations
 
 import inspect
-import logging
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -14,6 +13,7 @@ from typing import Any
 
 from ripieno.orchestrator.engine.spaces.search_space import Choice
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space, walk_parameters
+from ripieno.orchestrator.spec.federate_section import Federate
 from ripieno.orchestrator.spec.merge_section import SourceFile
 from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.shared_sections import Optimizer, Section
@@ -22,32 +22,37 @@ from ripieno.orchestrator.spec.train_section import Schedule
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, format_value, reject
 from ripieno.trainers import Task
 from ripieno.trainers.errors import TrainersError
+from ripieno.trainers.models.reserved_kwarg_names import CONFIGURED
 from ripieno.trainers.optimizing.lr_schedules import NESTED_OPTION, resolve_scheduler
 from ripieno.trainers.optimizing.optimizer_construction import resolve_class
-from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.tasks.lightning import LightningTask
+from ripieno.trainers.yaml_reader import BOOLEAN_WORDS
 
 TRUE_WORDS = frozenset({"yes", "y", "on", "true"})
-"""These act as the user means them, so they are accepted."""
+"""For a bool, these act as the user means them, so they are accepted."""
 
 CLEARLY_FALSE_WORDS = frozenset({"no", "off", "false"})
 FALSE_WORDS = CLEARLY_FALSE_WORDS | {"n", "none", "null", "0"}
 STRING_TYPES = frozenset({"str", "Literal"})
 
+LABEL_ARGUMENTS = frozenset({"id2label", "label2id"})
+"""Arguments of transformers' models that hold the names of classes."""
+
 
 def check_booleans(task: Task, spec: Spec) -> Iterator[Violation]:
     """Check the arguments of the model, and of every optimizer and scheduler, against their signatures."""
     yield from _check_arguments((spec.verb, "model"), task.model, spec.section.model)
-    for keys, section in _walk_sections((spec.verb,), spec.section):
+    federation = _walk_sections(("federate",), spec.federate if spec.search else None)
+    for keys, section in (*_walk_sections((spec.verb,), spec.section), *federation):
         with suppress(TrainersError):  # an unknown class is reported elsewhere
             if isinstance(section, SourceFile):
                 yield from _check_arguments((*keys, "model"), task.model, section.model or {})
             elif isinstance(section, Schedule):
                 yield from _check_scheduler(keys, {"name": section.name, **section.options})
             elif isinstance(section, Search):
-                yield from _check_space(task, section)
+                yield from _check_space(task, section, spec.federate)
             elif isinstance(section, Optimizer):
-                yield from _check_arguments(keys, resolve_class(section.name), section.options)
+                yield from _check_arguments(keys, _find_optimizer(section.name), section.options)
                 for number, group in enumerate(section.groups):
                     kind = resolve_class(group.name or section.name)
                     yield from _check_arguments((*keys, "groups", number), kind, group.model_extra or {})
@@ -62,60 +67,68 @@ def _walk_sections(keys: Keys, value: object) -> Iterator[tuple[Keys, Section]]:
 
 
 def _check_scheduler(keys: Keys, settings: Mapping[str, Any]) -> Iterator[Violation]:
-    yield from _check_arguments(keys, resolve_scheduler(str(settings.get("name"))), settings)
+    options = {name: value for name, value in settings.items() if name != NESTED_OPTION}
+    yield from _check_arguments(keys, resolve_scheduler(str(settings.get("name"))), options)
     nested = settings.get(NESTED_OPTION)
     for number, inner in enumerate(nested if isinstance(nested, list) else ()):
         if isinstance(inner, Mapping):
             yield from _check_scheduler((*keys, NESTED_OPTION, number), inner)
 
 
-def _check_space(task: Task, search: Search) -> Iterator[Violation]:
-    choices = [
-        (keys, parameter.name, [option.value for option in parameter.domain.options])
+def _find_optimizer(name: str) -> Callable[..., Any]:
+    """Return an optimizer's class. A task's own is not known yet, so it declares no argument."""
+    return (lambda: None) if name == CONFIGURED else resolve_class(name)
+
+
+def _check_space(task: Task, search: Search, federate: Federate | None) -> Iterator[Violation]:
+    values = [
+        (("search", "space", *keys), parameter.name, option.value)
         for keys, parameter in walk_parameters(read_space(search.space)[0])
         if isinstance(parameter.domain, Choice)
+        for option in parameter.domain.options
     ]
-    names = [search.optimizer.name, *(v for _, name, values in choices if name == "optimizer.name" for v in values)]
-    receivers = {"model": [task.model], "optimizer": [resolve_class(str(name)) for name in names]}
-    for keys, name, values in choices:
-        group, _, argument = name.partition(".")
-        for value in values:
-            if any(_is_misread(receiver, argument, value) for receiver in receivers.get(group, ())):
-                yield _reject_string(("search", "space", *keys), value)
-            elif group == "model":
-                _warn_of_false_words(("search", "space", *keys), value, _find_parameter(task.model, argument))
+    for number, config in enumerate(search.enqueue):
+        values += ((("search", "enqueue", number, name), name, value) for name, value in config.items())
+    optimizers: dict[str, Optimizer | None] = {"optimizer": search.optimizer}
+    if federate is not None:
+        optimizers["federate.local.optimizer"] = federate.local.optimizer
+        optimizers["federate.server_optimizer"] = federate.server_optimizer
+    receivers: dict[str, list[Callable[..., Any]]] = {"model": [task.model]}
+    for path, optimizer in optimizers.items():
+        names = [value for _, name, value in values if name == f"{path}.name"] or [optimizer and optimizer.name]
+        receivers[path] = [_find_optimizer(str(name)) for name in names if name]
+    for keys, name, value in values:
+        for path in (path for path in receivers if name.startswith(f"{path}.")):
+            argument, *inner = name.removeprefix(f"{path}.").split(".")
+            declaring = [receiver for receiver in receivers[path] if _find_parameter(receiver, argument)]
+            for receiver in declaring or receivers[path]:
+                for found in _check_arguments((), receiver, {argument: [value] if inner else value}):
+                    yield reject(keys, found.message.removeprefix(format_keys(found.paths[0])).lstrip(": "))
 
 
 def _check_arguments(keys: Keys, function: Callable[..., Any], arguments: Mapping[str, Any]) -> Iterator[Violation]:
     for name, value in arguments.items():
-        if _is_misread(function, name, value):
-            yield _reject_string((*keys, name), value)
-        else:
-            _warn_of_false_words((*keys, name), value, _find_parameter(function, name))
+        parameter = _find_parameter(function, name)
+        if parameter is not None and _list_types(parameter) & STRING_TYPES:
+            continue
+        if isinstance(value, str) and parameter is not None and _is_bool(parameter):
+            if _is_misread(parameter, value):
+                why = f"expects true or false, but {format_value(value)} is a string, which would count as true"
+                yield reject((*keys, name), f"{why}. Write true or false without quotes.")
+        elif name not in LABEL_ARGUMENTS and not (parameter and any(_list_strings((), parameter.default))):
+            for inner, word in _list_strings((*keys, name), value):
+                if word.lower() in BOOLEAN_WORDS | CLEARLY_FALSE_WORDS:
+                    why = f"is passed on as the string {word!r}, and every such string counts as true in Python"
+                    yield reject(inner, f"{why}. Write true or false without quotes, or declare {name} as a str.")
 
 
-def _warn_of_false_words(keys: Keys, value: object, parameter: inspect.Parameter | None = None) -> None:
-    """Warn of `no` and its kin, also inside mappings and lists, unless the parameter is known to take strings."""
-    if parameter is not None and (_list_types(parameter) & STRING_TYPES or isinstance(parameter.default, str)):
-        return
-    if isinstance(value, str) and value.lower() in CLEARLY_FALSE_WORDS:
-        logging.getLogger("ripieno").warning(
-            "warning: %s is passed on as the string %r, which counts as true in Python. Write false without quotes. "
-            "If you mean the string, declare the argument as a str.",
-            format_keys(keys),
-            value,
-        )
-    children = value.items() if isinstance(value, Mapping) else enumerate(value) if isinstance(value, list) else ()
-    for key, child in children:
-        _warn_of_false_words((*keys, key), child)
-
-
-def _reject_string(keys: Keys, value: object) -> Violation:
-    return reject(
-        keys,
-        f"expects true or false, but {format_value(value)} is a string, which would count as true. Write true or "
-        "false without quotes.",
-    )
+def _list_strings(keys: Keys, value: object) -> Iterator[tuple[Keys, str]]:
+    """Yield the strings in a value, also inside mappings and lists, with their keys."""
+    if isinstance(value, str):
+        yield keys, value
+    is_list = isinstance(value, list | tuple)
+    for key, child in value.items() if isinstance(value, Mapping) else enumerate(value) if is_list else ():  # type: ignore[arg-type]
+        yield from _list_strings((*keys, key), child)
 
 
 def _list_receivers(function: Callable[..., Any]) -> list[Callable[..., Any]]:
@@ -135,13 +148,10 @@ def _list_types(parameter: inspect.Parameter) -> set[str]:
     return set(re.findall(r"\w+", re.sub(r"(?i)(dict|mapping)\[str\b", "", str(parameter.annotation))))
 
 
-def _is_misread(function: Callable[..., Any], name: str, value: object) -> bool:
-    """Return whether a string goes to a bool. A parameter that only defaults to one may also take other strings."""
-    if not isinstance(value, str) or value.lower() in TRUE_WORDS:
-        return False
-    if (parameter := _find_parameter(function, name)) is None:
-        is_hugging_face = isinstance(getattr(function, "__self__", None), HuggingFaceTask)
-        return is_hugging_face and value.lower() in CLEARLY_FALSE_WORDS  # no option of from_pretrained takes these
-    if (types := _list_types(parameter)) & STRING_TYPES:
-        return False
-    return "bool" in types or (isinstance(parameter.default, bool) and value.lower() in FALSE_WORDS)
+def _is_bool(parameter: inspect.Parameter) -> bool:
+    return "bool" in _list_types(parameter) or isinstance(parameter.default, bool)
+
+
+def _is_misread(parameter: inspect.Parameter, value: str) -> bool:
+    """Return whether a bool gets the wrong truth. A parameter that only defaults to one may also take other strings."""
+    return value.lower() not in TRUE_WORDS and ("bool" in _list_types(parameter) or value.lower() in FALSE_WORDS)

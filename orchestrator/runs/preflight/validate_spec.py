@@ -23,6 +23,7 @@ from ripieno.orchestrator.runtime.environment.environment_activation import acti
 from ripieno.orchestrator.spec.fallback_values import apply_fallback
 from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.run_references import AFTER, list_references
+from ripieno.orchestrator.spec.shared_sections import Section
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation.path_rules import validate_paths
 from ripieno.orchestrator.spec.validation_errors import Keys, Problem, SpecInvalid, Violation, collapse_lines
@@ -33,6 +34,19 @@ if TYPE_CHECKING:
 
 SpecInput: TypeAlias = Spec | Source | Mapping[str, Any] | Path | str
 """A spec as a model, as plain data, or as the path of a YAML or JSON file."""
+
+TASK_KEYS = frozenset(
+    {
+        "optimizer",
+        "learning_rate_schedule",
+        "learning_rate_plateau",
+        "decay",
+        "evaluate_every",
+        "batch_size",
+        "drop_last",
+    }
+)
+"""The keys of a training that decide whether a task's own settings apply; see `choose_training_settings`."""
 
 
 class PipedSource(Source):
@@ -146,8 +160,23 @@ def read_source(spec_input: SpecInput) -> Source:
         if spec_input.flower and "workers" not in spec_input.flower.model_fields_set:  # see `add_client_workers`
             return Source(spec_input.model_dump(mode="json", exclude_unset=True))
         tracking = spec_input.tracking.model_dump(mode="json", exclude_defaults=True)  # the others are yet to be chosen
-        return Source({**spec_input.model_dump(mode="json"), "tracking": tracking})
+        data = spec_input.model_dump(mode="json")
+        _drop_open_keys(spec_input, data)
+        return Source({**data, "tracking": tracking})
     return Source(dict(spec_input)) if isinstance(spec_input, Mapping) else read_file(Path(spec_input))
+
+
+def _drop_open_keys(section: object, data: Any) -> None:
+    """Remove from a section's data the defaults that the user did not choose, and that a task may replace."""
+    if isinstance(section, list):
+        for item, inner in zip(section, data, strict=True):
+            _drop_open_keys(item, inner)
+    elif isinstance(section, Section) and isinstance(data, dict):
+        for key in (TASK_KEYS - section.model_fields_set) if "optimizer" in data else ():
+            data.pop(key, None)
+        for key, value in section:
+            if key in data:
+                _drop_open_keys(value, data[key])
 
 
 def _overlaps(keys: Keys, broken: Keys) -> bool:

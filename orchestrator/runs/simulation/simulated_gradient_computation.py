@@ -17,6 +17,7 @@ from ripieno.orchestrator.engine.worker_pools.latency_models import MIN_UNIFORM,
 from ripieno.orchestrator.runs.simulation.noisy_quadratic_model import Curve
 from ripieno.orchestrator.runs.simulation.virtual_lease import REPLICA, Store
 from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
+from ripieno.trainers.models.reserved_kwarg_names import CONFIGURED
 from ripieno.trainers.optimizing.lr_schedules import Schedule
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 
@@ -128,7 +129,7 @@ class QuadraticLearner:
 
     def _get_learning_rate(self, params: Mapping[str, Any]) -> float:
         lr = float(params["optimizer"]["lr"])
-        if (scheduled := params.get("scheduled")) is not None:
+        if (scheduled := params.get("scheduled")) is not None and scheduled["schedule"]["name"] != CONFIGURED:
             self._schedule = self._schedule or Schedule(scheduled["schedule"], params["optimizer"])
             lr = float(self._schedule.at(scheduled["count"]).get("lr", lr))
         return lr * float(params["lr_factor"])

@@ -9,6 +9,7 @@ from ripieno.orchestrator.runtime.strategy.learning_rate_scaling import resolve_
 from ripieno.orchestrator.spec.shared_sections import Optimizer
 from ripieno.orchestrator.spec.train_section import Schedule
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys
+from ripieno.trainers.models.reserved_kwarg_names import CONFIGURED
 
 
 def check_optimizer_section(section_keys: Keys, optimizer: Optimizer) -> Iterator[Violation]:
@@ -37,7 +38,8 @@ def find_optimizer_error(settings: Mapping[str, Any]) -> str:
     from ripieno.trainers.optimizing.optimizer_settings_check import check_optimizer
 
     try:
-        check_optimizer(settings)
+        if settings["name"] != CONFIGURED:  # checked together with the task
+            check_optimizer(settings)
     except OptimizerInvalid as error:
         return f"{error.name!r}: {error.problem.rstrip('.')}."
     return ""
@@ -58,6 +60,8 @@ def check_scheduler(section: str, schedule: Schedule, optimizer: Optimizer, step
     from ripieno.trainers.errors import OptimizerInvalid, ScheduleInvalid
     from ripieno.trainers.optimizing.lr_schedules import check_schedule
 
+    if CONFIGURED in (schedule.name, optimizer.name):  # checked together with the task
+        return
     keys: Keys = (*section.split("."), "learning_rate_schedule")
     try:
         settings = resolve_percentages(schedule.settings, steps + 1)

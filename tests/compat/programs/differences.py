@@ -40,6 +40,26 @@ CORRECTIONS = (
         "krum needs 9 clients",
         "The rule could not tolerate as many faulty clients as the spec asked for.",
     ),
+    Difference(
+        "test_shard(s|ed_dataset).py::",
+        "truncate=True|'failed' == 'interrupted'",
+        "`Shards` dropped the rest of a long shard without being asked to.",
+    ),
+    Difference(
+        "test_parameters_that_configure_optimizers_leaves_out_are_named",
+        r"'layers\.1\.weight' in|configure_optimizers cannot be followed",
+        "Parameters that a LightningModule leaves out of its optimizer were trained, with a warning.",
+    ),
+    Difference(
+        "test_methods_of_older_tasks_are_not_called|test_own_client_training.py::test_defaults_follow_the_task",
+        "cannot be called as this hook",
+        "A hook with other arguments was skipped, so the model was trained without it.",
+    ),
+    Difference(
+        "test_content_may_be_a_list_or_null_in_some_turns",
+        "writes the Python value",
+        "A model learned a list or None in Python's notation as its text.",
+    ),
 )
 """Each with the wrong result that it corrects."""
 

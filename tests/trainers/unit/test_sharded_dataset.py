@@ -40,11 +40,11 @@ class ReadRecorder:
 
 
 def test_samples_are_the_concatenation_of_all_parts() -> None:
-    shards = Shards(range(4), ReadRecorder().stream, SIZES)
+    shards = Shards(range(4), ReadRecorder().stream, SIZES, truncate=True)
     expected = [100 * part + number for part, size in enumerate(SIZES) for number in range(size)]
     assert [shards[index] for index in range(len(shards))] == expected
     assert shards[-1] == expected[-1]
-    in_tensors = Shards(range(4), ReadRecorder().tensors, SIZES)
+    in_tensors = Shards(range(4), ReadRecorder().tensors, SIZES, truncate=True)
     assert [int(in_tensors[index][0]) for index in range(len(shards))] == expected
     with pytest.raises(IndexError):
         shards[len(shards)]
@@ -52,7 +52,7 @@ def test_samples_are_the_concatenation_of_all_parts() -> None:
 
 def test_an_epoch_has_every_sample_once_and_reads_every_part_once() -> None:
     noted = ReadRecorder()
-    shards = Shards(range(4), noted.stream, SIZES)
+    shards = Shards(range(4), noted.stream, SIZES, truncate=True)
     torch.manual_seed(1)
     order = shards.shuffled(torch.arange(len(shards)))
     assert sorted(order.tolist()) == list(range(len(shards)))
@@ -65,6 +65,14 @@ def test_an_epoch_has_every_sample_once_and_reads_every_part_once() -> None:
     shards[int(order[-1])]
     shards[int(order[len(order) - SIZES[before[1]] - 1])]  # as for a requeued block
     assert noted.read[-2:] == before
+
+
+@pytest.mark.parametrize("kind", ["stream", "tensors"])
+def test_a_shard_that_is_too_long_is_named(kind: str) -> None:
+    shards = Shards(range(2), getattr(ReadRecorder(), kind), [50, 49])
+    shards[49]
+    with pytest.raises(DataInvalid, match=r"part 1 .*more than 49 .*truncate"):
+        shards[50]
 
 
 def test_a_truncated_shard_is_named() -> None:
@@ -115,7 +123,7 @@ class Streamed(Task):
         return nn.Linear(1, 2)
 
     def data(self, split: Split) -> Dataset[Any]:
-        return Shards(range(6), lambda part: ((torch.ones(1), at % 2) for at in self.noted.stream(part)), 10)
+        return Shards(range(6), lambda part: ((torch.ones(1), at % 2) for at in self.noted.stream(part)), 10, True)
 
 
 class Ordered(Streamed):

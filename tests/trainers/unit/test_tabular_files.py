@@ -29,8 +29,7 @@ SAME_TABLE: dict[str, str | bytes] = {
     "plain.csv": PLAIN,
     "upper.CSV.GZ": gzip.compress(PLAIN.encode(), mtime=0),
     "bom.csv": PLAIN.encode("utf-8-sig"),
-    "utf16.csv": PLAIN.encode("utf-16"),
-    "windows.csv": EUROPEAN.encode("cp1252"),
+    "european.csv": EUROPEAN,
     "mac.csv": PLAIN.replace("\n", "\r"),
     "title.csv": f"Reviews 2026;;\r\n;;\r\n{EUROPEAN};;\r\n\r\n",
     "declared.csv": f"sep=;\r\n{EUROPEAN}",
@@ -52,6 +51,19 @@ def write(file: Path, content: str | bytes) -> Path:
     file.parent.mkdir(exist_ok=True)
     file.write_bytes(content.encode() if isinstance(content, str) else content)
     return file
+
+
+@pytest.mark.parametrize("encoding", ["cp1252", "cp1250", "utf-16", "utf-32"])
+@pytest.mark.parametrize("name", ["european.csv", "title.csv", "declared.csv", "lines.jsonl"])
+def test_a_named_encoding_gives_the_same_values(tmp_path: Path, name: str, encoding: str) -> None:
+    file = write(tmp_path / name, str(SAME_TABLE[name]).encode(encoding))
+    assert read_table(file, encoding=encoding).equals(pa.table(EXPECTED))
+
+
+@pytest.mark.parametrize("encoding", ["cp1205", "base64"])
+def test_an_unknown_encoding_is_named(tmp_path: Path, encoding: str) -> None:
+    with pytest.raises(DataInvalid, match=encoding):
+        read_table(write(tmp_path / "a.csv", PLAIN), encoding=encoding)
 
 
 @pytest.mark.parametrize("name", SAME_TABLE)
@@ -113,6 +125,11 @@ def test_values_keep_their_meaning(tmp_path: Path, name: str, content: str, expe
         ("a.csv", "5.1,3.5,setosa\n4.9,3.0,setosa\n", "header"),
         ("a.csv", "x,y\n1,a\n2,Привет\n".encode("cp1251"), "line 3.*UTF-8"),
         ("a.csv", "x,y\n1,é\n".encode() + "2,é\n".encode("cp1252"), "line 3.*UTF-8"),
+        ("a.csv", "x,y\r1,a\r2,Łódź\r".encode("cp1250"), "line 3.*encoding"),
+        ("a.csv", b"\xef\xbb\xbfx\n\xe9\n", "line 2.*encoding"),
+        ("a.csv", PLAIN.encode("utf-16"), "line 1.*encoding"),
+        ("a.csv", "x,y\n1,a\n".encode("utf-16-le"), "encoding"),
+        ("a.jsonl", '{"x": "é"}'.encode("cp1252"), "line 1.*encoding"),
         ("a.csv", b"PK\3\4\x14\0\6\0", "not a text file"),
         ("a.csv", "", "empty"),
         ("a.csv.gz", gzip.compress(PLAIN.encode(), mtime=0)[:-20], "cannot be read"),

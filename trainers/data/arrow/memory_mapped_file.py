@@ -55,7 +55,7 @@ def map_data_file(file: DataFile, cache: Path, strings: Collection[str] = ()) ->
     direct = not file.partition and detect_format(file.path) == "Arrow"
     if direct and (opened := _open(file.path, file.path, "")):
         return opened
-    recipe = repr((file.partition, sorted(strings)))
+    recipe = repr((file.partition, sorted(strings), file.encoding))
     if isinstance(strings, Verbatim):
         recipe += f" {type(strings).__name__.lower()}"
         recipe += " with leading spaces" if strings.leading_spaces else ""

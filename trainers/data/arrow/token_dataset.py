@@ -16,7 +16,7 @@ from ripieno.trainers.data.arrow.dataset import CACHE
 from ripieno.trainers.data.arrow.memory_mapped_file import map_data_file
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.tabular_files.column_types import get_column, select_schema
-from ripieno.trainers.tabular_files.path_resolution import Paths, resolve_data_files
+from ripieno.trainers.tabular_files.path_resolution import ENCODING, Paths, resolve_data_files
 
 
 class Tokens(Dataset[Any]):
@@ -31,6 +31,7 @@ class Tokens(Dataset[Any]):
         window: Tokens per sample, >= 1.
         column: Column with a list of integers per document, or one integer per row.
         cache: See `ArrowData`.
+        encoding: See `ArrowData`.
 
     Raises:
         DataInvalid: A file is missing or damaged, the column is missing or has another type, or there are too few
@@ -39,11 +40,14 @@ class Tokens(Dataset[Any]):
     Cost: 30 µs per record batch to open; Parquet is converted in batches of 1,024 rows.
     """
 
-    def __init__(self, path: Paths, window: int, column: str = "input_ids", cache: str | Path = CACHE) -> None:
-        self._arguments = (path, window, column, cache)
+    def __init__(
+        self, path: Paths, window: int, column: str = "input_ids", cache: str | Path = CACHE, encoding: str = ENCODING
+    ) -> None:
+        files = resolve_data_files(path, encoding)
+        self._arguments = (path, window, column, cache, files[0].encoding)
         self._window, self._parts = window, list[Array]()
         folder = Path(cache).expanduser()
-        for file in resolve_data_files(path):
+        for file in files:
             opened = map_data_file(file, folder)
             select_schema({file.path: opened.schema}, [column])
             chunks = (get_column(batch, column) for batch in opened.batches)

@@ -34,6 +34,7 @@ from ripieno.trainers.training.local_training_results import (
     count_effective_steps,
 )
 from ripieno.trainers.training.privacy_accounting import compute_sampling
+from ripieno.trainers.training.scheduled_options import compute_scheduled_options
 from ripieno.trainers.training.subset_loader import SubsetLoader
 from ripieno.trainers.training.training_loop_options import TrainOptions
 from ripieno.trainers.training.training_step import Batch, TrainingStep, combine_results
@@ -85,7 +86,7 @@ class LocalTraining(TrainOptions, frozen=True, kw_only=True):
 
     def get_scheduled(self, context: Context) -> Mapping[str, Any]:
         """Return the optimizer options that the schedule sets in this round."""
-        return context.scheduled(self.scheduled, self.optimizer) if self.scheduled else {}
+        return compute_scheduled_options(context, self.scheduled, self.optimizer, self.model) if self.scheduled else {}
 
     def uses_plain_sgd(self, context: Context) -> bool:
         """Return whether the optimizer is SGD with only a learning rate."""

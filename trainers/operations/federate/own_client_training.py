@@ -96,7 +96,7 @@ def run_own_evaluation(inputs: Mapping[str, Tensors], params: Mapping[str, Json]
     """
     request = msgspec.convert(params, OwnClientParams)
     state = inputs.get(OWN, {}) if request.simulated else context.site_states.get(_find_site_turn(context, inf), {})
-    if not context.task._defines_client_method("evaluate_client"):
+    if not context.task._defines_hook("evaluate_client"):
         return evaluate_client({**inputs, OWN: state}, {**params, "client_state": True}, context)
     with _enter(request, inputs["weights"], state, context):
         result: Any = context.task.evaluate_client(context.model(request.model).module, _select_data(request, context))

@@ -15,6 +15,7 @@ from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.operations.search.supernet_transfer import inherit_from_supernet
 from ripieno.trainers.optimizing.lr_schedules import Scheduled, resolve_percentages
 from ripieno.trainers.optimizing.optimizer_construction import export_optimizer_state, load_optimizer_state
+from ripieno.trainers.optimizing.task_optimizer import resolve_optimizer
 from ripieno.trainers.rng_seeding import derive_seed
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.deterministic_sums import squared_norm
@@ -23,6 +24,7 @@ from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.batch_sequence import BatchSequence
 from ripieno.trainers.training.epoch_batches import count_blocks, count_kept_samples
 from ripieno.trainers.training.flops_and_latency import measure_costs
+from ripieno.trainers.training.scheduled_options import compute_scheduled_options
 from ripieno.trainers.training.training_loop_options import TrainOptions
 from ripieno.trainers.training.training_step import Batch, BatchResult, TrainingStep, combine_results
 from ripieno.trainers.training.worker_context import Context
@@ -111,6 +113,8 @@ def _run_segment(request: TrialParams, inputs: Mapping[str, Tensors], context: C
     if request.supernet is not None and not request.start:
         inputs = inherit_from_supernet(request.supernet, request.model, request.optimizer, inputs, context)
     model = seeded.model(request.model)
+    settings = resolve_optimizer(context.task, model.module, request.optimizer)
+    request = msgspec.structs.replace(request, optimizer=dict(settings))
     model.load(inputs["weights"] if "weights" in inputs else make_initial_weights(request, context))
     parameters = model.trained
     optimizer = model.optimizer(request.optimizer)
@@ -184,5 +188,7 @@ def _iter_batches(request: TrialParams, seeded: Context) -> Iterator[Batch]:
         if schedule is not None:
             if schedule.begun is not None:
                 position = int(steps * (schedule.begun + (1 - schedule.begun) * number / max(whole, end)))
-            options = seeded.scheduled(Scheduled(settings, position // period), request.optimizer)
+            options = compute_scheduled_options(
+                seeded, Scheduled(settings, position // period), request.optimizer, request.model
+            )
         yield Batch(indices, (number + 1) / max(whole, end), options, number)

@@ -34,7 +34,7 @@ REMOVED_HOOKS = tuple(
 """Hooks of Lightning 1, which Lightning 2 does not define."""
 
 NOT_NEEDED = ("configure_optimizers", "teardown", "on_exception", "predict_", "on_predict_")
-"""Prefixes of the methods that the spec replaces, or that do not affect training and evaluation."""
+"""Prefixes of the methods that get a view of their own, or that do not affect training and evaluation."""
 
 PROGRESS = ("current_epoch", "global_step")
 STEPS = ("training_step", "validation_step", "test_step")
@@ -73,10 +73,12 @@ def find_unsupported(owner: type) -> list[tuple[str, str]]:
     """Return (name, method that defines or uses it) for each unsupported hook, trainer attribute or argument."""
     found = []
     library = {name for base in owner.__mro__ if base not in _list_user_classes(owner) for name in vars(base)}
+    callers = (*STEPS, *TRANSFER_HOOKS, *EPOCH_HOOKS, "forward", "predict_step", "setup", "configure_model")
+    helpers = _list_used_names(owner, "configure_optimizers").difference(*(_list_used_names(owner, c) for c in callers))
     for base in _list_user_classes(owner):
         for name, member in vars(base).items():
             function = member.fget if isinstance(member, property) else member
-            if not inspect.isfunction(function) or name.startswith(NOT_NEEDED):
+            if not inspect.isfunction(function) or name.startswith(NOT_NEEDED) or name in helpers - library:
                 continue
             is_hook = name in library and (name.startswith("on_") or name in OTHER_HOOKS)
             is_removed = name in REMOVED_HOOKS and not _is_called(owner, name)

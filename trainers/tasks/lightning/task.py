@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import random
-import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import copy
@@ -14,8 +13,7 @@ from typing import Any, ClassVar, Self
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
-from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.utils._pytree import tree_map_only
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -29,7 +27,9 @@ from torch.utils.data import (
     default_collate,
 )
 
+from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
+from ripieno.trainers.optimizing.task_optimizer import Configured, Length
 from ripieno.trainers.rng_seeding import seed_shared_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.default_prediction_columns import Targets, make_default_columns
@@ -47,6 +47,7 @@ from ripieno.trainers.tasks.lightning.hooks import (
     list_used_names,
     overrides,
 )
+from ripieno.trainers.tasks.lightning.optimizers import configure_optimizers
 from ripieno.trainers.tasks.metrics import MetricValue, Weighted
 from ripieno.trainers.tasks.task_base_class import Task
 
@@ -56,8 +57,8 @@ LOADERS = {Split.TRAIN: "train_dataloader", Split.VALIDATION: "val_dataloader", 
 class LightningTask(Task):
     """A task that minimizes `training_step` and reports what `validation_step` and `test_step` log.
 
-    The optimizer, the schedule and the batch size come from the spec. A hook, sampler or trainer attribute that is not
-    supported is refused by name.
+    `configure_optimizers` and the training loader give the settings that the spec leaves open. A hook, sampler or
+    trainer attribute that is not supported is refused by name.
     """
 
     module: ClassVar[Any]
@@ -139,7 +140,7 @@ class LightningTask(Task):
         )
 
     def order(self, data: Dataset[Any], samples: Tensor) -> Tensor:
-        """Draw an epoch with the training loader's weights and replacement, or else shuffle it.
+        """Draw an epoch as the training loader's sampler does.
 
         Args:
             data: The training dataset.
@@ -148,6 +149,8 @@ class LightningTask(Task):
         Returns:
             As many indices.
         """
+        if self._keeps_order:
+            return samples
         sampler = self._get_replacing_sampler()
         if type(sampler) is WeightedRandomSampler:
             return samples[torch.multinomial(sampler.weights[samples], len(samples), sampler.replacement)]
@@ -260,7 +263,23 @@ class LightningTask(Task):
 
     @property
     def _has_custom_order(self) -> bool:
-        return type(self).order is not LightningTask.order or self._get_replacing_sampler() is not None
+        is_overridden = type(self).order is not LightningTask.order
+        return is_overridden or self._keeps_order or self._get_replacing_sampler() is not None
+
+    @property
+    def _keeps_order(self) -> bool:
+        is_sequential = type(self._get_training_sampler()) in (SequentialSampler, list, tuple, range)
+        return is_sequential and behaviors.follows_lightning_settings(self._compute.behavior)
+
+    def _configure_optimizers(self, model: nn.Module, length: Length) -> Configured | None:
+        if not self._has_hook(model, "configure_optimizers"):
+            return None
+        return configure_optimizers(model, lambda: self._datamodules[Split.TRAIN], length)
+
+    def _describe_loading(self) -> Mapping[str, Any]:
+        """Return the training loader's settings, by their keys in a spec."""
+        batches = self._get_training_batches()
+        return {} if batches is None else {"batch_size": batches.batch_size, "drop_last": batches.drop_last}
 
     @property
     def _has_custom_collate(self) -> bool:
@@ -273,10 +292,17 @@ class LightningTask(Task):
         has_own_steps = (type(self).loss, type(self).metrics) != (LightningTask.loss, LightningTask.metrics)
         return model if has_own_steps or get_step_owner(model) is not model else ObservedModule(model)
 
+    def _get_training_batches(self) -> Any:
+        """Return the training loader's BatchSampler, or None if the task loads its data otherwise."""
+        loader = self._get_loader(Split.TRAIN) if type(self).data is LightningTask.data else None
+        return getattr(loader, "batch_sampler", None)
+
+    def _get_training_sampler(self) -> Any:
+        return getattr(self._get_training_batches(), "sampler", None)
+
     def _get_replacing_sampler(self) -> Any:
         """Return the training sampler if it is weighted or draws with replacement, else None."""
-        loader = self._get_loader(Split.TRAIN) if type(self).data is LightningTask.data else None
-        sampler: Any = getattr(getattr(loader, "batch_sampler", None), "sampler", None)
+        sampler = self._get_training_sampler()
         return sampler if hasattr(sampler, "weights") or getattr(sampler, "replacement", False) else None
 
     def predict(self, model: nn.Module, batch: Any) -> Mapping[str, Any]:
@@ -311,23 +337,6 @@ class LightningTask(Task):
                     "checkpointing in these layers, call their train() in the constructor."
                 )
             )
-        optimizers = self._build_optimizers(model) if self._has_hook(model, "configure_optimizers") else []
-        optimized = {id(p) for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]}
-        if optimizers and (names := [name for name, p in trained.items() if id(p) not in optimized]):
-            self._warn_once(
-                f"{owner}.configure_optimizers leaves out {_abbreviate(names)}, but Ripieno trains every parameter "
-                "that requires a gradient. To freeze the omitted parameters, list them under `frozen` in the spec. "
-                "To train them, set ignore = ['configure_optimizers'] in the task."
-            )
-
-    def _build_optimizers(self, module: Any) -> list[Optimizer]:
-        """Return the optimizers that `configure_optimizers` builds, even if it then fails."""
-        try:
-            with self._attach(module, Split.TRAIN):
-                found = tree_leaves(module.configure_optimizers())
-        except Exception as error:  # schedules often need the Trainer's number of steps
-            found = [value for frame, _ in traceback.walk_tb(error.__traceback__) for value in frame.f_locals.values()]
-        return [opt for opt in found if isinstance(opt, Optimizer) and hasattr(opt, "param_groups")]
 
     def _bind_split(self, split: Split) -> Self:
         _ = self._loaders  # shared with the view
