@@ -22,7 +22,7 @@ def overrides_order(task: Task) -> bool:
 
 def has_custom_order(task: Task, dataset: Dataset[Any]) -> bool:
     """Return whether the task or the dataset defines the order of an epoch."""
-    return overrides_order(task) or hasattr(dataset, "shuffled")
+    return overrides_order(task) or task._keeps_order or hasattr(dataset, "shuffled")
 
 
 def compute_custom_order(task: Task, dataset: Dataset[Any], samples: Tensor, seed: int) -> Tensor:

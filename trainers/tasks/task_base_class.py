@@ -388,6 +388,11 @@ class Task(ABC):
         return type(self).order is not Task.order
 
     @property
+    def _keeps_order(self) -> bool:
+        """True if another library's loader does not shuffle. DP-SGD may still draw its own batches."""
+        return False
+
+    @property
     def _has_custom_targets(self) -> bool:
         return type(self).select_batch_targets is not Task.select_batch_targets
 

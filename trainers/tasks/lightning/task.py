@@ -263,8 +263,7 @@ class LightningTask(Task):
 
     @property
     def _has_custom_order(self) -> bool:
-        is_overridden = type(self).order is not LightningTask.order
-        return is_overridden or self._keeps_order or self._get_replacing_sampler() is not None
+        return type(self).order is not LightningTask.order or self._get_replacing_sampler() is not None
 
     @property
     def _keeps_order(self) -> bool:
