@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from random import Random
@@ -63,19 +62,17 @@ def apply_constraints(spec: Spec, space: Space) -> Space:
     return space if any(validate_constraints(spec, space)) else add_constraints(spec, space)
 
 
-def warn_of_unknown_choices(space: Space) -> None:
-    """Warn if a constraint compares a parameter with a string that it never has, which may void the constraint."""
+def check_compared_choices(space: Space) -> Iterator[Violation]:
+    """Reject a constraint that compares a parameter with a string that it never has, which may void the constraint."""
     choices: dict[str, list[object]] = {}
     for _, parameter in walk_parameters(space):
         options = parameter.domain.options if isinstance(parameter.domain, Choice) else ()
         choices.setdefault(parameter.name, []).extend(option.value for option in options)
-    for name, value in (pair for text in space.constraints for pair in find_compared_strings(text)):
-        if name in choices and value not in choices[name]:
-            message = (
-                "warning: search.constraints compares %s with %r, which is not among its choices %s. "
-                "Check the spelling."
-            )
-            logging.getLogger("ripieno").warning(message, name, value, choices[name])
+    for number, text in enumerate(space.constraints):
+        for name, value in find_compared_strings(text):
+            if name in choices and value not in choices[name]:
+                why = f"compares {name} with {value!r}, which is not among its choices {choices[name]}. Correct or remove it."
+                yield reject(("search", "constraints", number), why, ("search", "space"))
 
 
 def find_syntax_error(text: str, known: set[str]) -> str:

@@ -20,8 +20,8 @@ from ripieno.orchestrator.scripts.launch.arguments import READS_ARGUMENTS
 from ripieno.orchestrator.scripts.launch.placeholders import BUILT_IN, PLACEHOLDER, find_script, list_placed_names
 from ripieno.orchestrator.search.constraint_validation import (
     apply_constraints,
+    check_compared_choices,
     find_syntax_error,
-    warn_of_unknown_choices,
 )
 from ripieno.orchestrator.search.placeholder_checks import validate_word_placeholders, warn_of_changed_placeholders
 from ripieno.orchestrator.search.preflight_checks import check_earlier_search
@@ -226,7 +226,7 @@ def check_objective_search(spec: Spec) -> Iterator[Violation]:
     space, faults = read_space(search.space, is_flat=bool(search.command))
     if not faults:
         space = apply_constraints(spec, space)
-        warn_of_unknown_choices(space)
+        yield from check_compared_choices(space)
     if not faults and search.command and behaviors.formats_command_arguments(spec.behavior):
         warn_of_changed_placeholders(search.command, space)
     if search.confirmation_obstacle and search.confirm == Confirm():

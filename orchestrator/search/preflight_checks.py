@@ -28,7 +28,7 @@ from ripieno.orchestrator.search.autohas.weight_sharing_checks import (
     check_supernet_start,
     describe_unshared_layer,
 )
-from ripieno.orchestrator.search.constraint_validation import apply_constraints, warn_of_unknown_choices
+from ripieno.orchestrator.search.constraint_validation import apply_constraints, check_compared_choices
 from ripieno.orchestrator.search.earlier_search import build_scope, count_trials, resolve_earlier_search
 from ripieno.orchestrator.search.federated.spec_validation import check_federated_search, plan_federated_dry_run
 from ripieno.orchestrator.search.spec_validation import (
@@ -67,7 +67,7 @@ def check_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
     if faults:
         return
     space = apply_constraints(spec, space)
-    warn_of_unknown_choices(space)
+    yield from check_compared_choices(space)
     warn_of_unused_autohas_options(search, space)
     locations: dict[str, Keys] = {
         parameter.name: (*SPACE, *keys) for keys, parameter in reversed([*walk_parameters(space)])

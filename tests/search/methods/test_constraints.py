@@ -19,7 +19,7 @@ from ripieno.orchestrator.engine.spaces.search_space_constraints import (
     satisfies,
 )
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space
-from ripieno.orchestrator.search.constraint_validation import warn_of_unknown_choices
+from ripieno.orchestrator.search.constraint_validation import check_compared_choices
 from ripieno.orchestrator.search.earlier_search import build_scope
 from ripieno.orchestrator.search.methods.searcher_interface import Scope
 from ripieno.orchestrator.spec import Spec
@@ -90,10 +90,12 @@ def test_strings_and_lists_are_not_repeated_or_padded(text):
         satisfies(text, {"kind": "x", "b": 1})
 
 
-def test_a_string_that_is_no_choice_gets_a_warning(caplog):
+def test_a_string_that_is_no_choice_is_rejected():
     texts = ("kind != 'X' or b > 1", "kind in ('y', 'z')", "'2' == b", "kind == 'x' or kind in 'xyz' or 'q' in kind")
-    warn_of_unknown_choices(replace(SPACE, constraints=texts))
-    assert [record.args[:2] for record in caplog.records] == [("kind", "X"), ("kind", "z"), ("b", "2")]
+    found = check_compared_choices(replace(SPACE, constraints=texts))
+    for number, (violation, value) in enumerate(zip(found, "Xz2", strict=True)):
+        assert f"search.constraints.{number}" in violation.message
+        assert repr(value) in violation.message
 
 
 @pytest.mark.parametrize("method", ["random", "sobol", "grid", "tpe", "asha", "successive_halving", "median"])
