@@ -6,6 +6,7 @@ import random
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
 from math import log, sqrt
+from operator import call
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -22,6 +23,7 @@ from benchmarks.stragglers.cases import SETTINGS, Setting
 from benchmarks.stragglers.language_model import WORDS, LanguageModel, Texts, join_samples, pad_samples
 from benchmarks.stragglers.timed_runs import OURS, PEER, PLAIN, connect_pinned, share_core, time_scripts
 from benchmarks.stragglers.training_loops import run_rank, train_balanced, train_unbalanced
+from ripieno.distributed import check_rebatch
 
 MEAN_LENGTH = 100
 MAX_RAW_LENGTH = 2048
@@ -44,6 +46,8 @@ class Script:
         self._model = _wrap_model(is_sharded=setting.is_sharded)
         self._optimizer = torch.optim.SGD(self._model.parameters(), 0.1)
         self._step = 0
+        if name == OURS:
+            check_rebatch(self._loader, self._model, call, cost=self._lengths, tokens=self._lengths)
 
     def __call__(self) -> None:
         self._step = 0

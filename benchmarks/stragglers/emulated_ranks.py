@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader
 
-from ripieno.distributed import balance
+from ripieno.distributed import balance, check_rebatch
 from ripieno.orchestrator.scripts.balancing import rank_exchange
 from ripieno.orchestrator.scripts.balancing.loop_options import Options
 from ripieno.orchestrator.scripts.balancing.message_tree import MessageTree
@@ -84,6 +84,7 @@ def measure_rank(ranks: int, seed: int, *, rebatch: bool) -> dict[str, Any]:
 
     own = range(0, SAMPLES, 16)[: STEPS * ACCUMULATE * BATCH_SIZE]
     loader = DataLoader(lengths, BATCH_SIZE, sampler=own, collate_fn=collate)
+    check_rebatch(loader, model, lambda module, _: module(torch.ones(1)), cost=lengths)
     model(torch.ones(1)).backward()
     start_s = time.process_time()
     sampled = []

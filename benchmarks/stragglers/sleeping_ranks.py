@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 from benchmarks.stragglers import cases
 from benchmarks.stragglers.cases import RANKS, WARM_UP_STEPS, Case
 from benchmarks.stragglers.training_loops import run_rank, train_balanced, train_unbalanced
+from ripieno.distributed import check_rebatch
 
 WIDTH = 16
 
@@ -27,7 +28,8 @@ class SleepingLayer(nn.Linear):
     def forward(self, inputs: torch.Tensor, time_s: float = 0.0) -> torch.Tensor:
         time.sleep(time_s / 3)
         outputs = super().forward(inputs)
-        outputs.register_hook(lambda _: time.sleep(time_s * 2 / 3))
+        if outputs.requires_grad:
+            outputs.register_hook(lambda _: time.sleep(time_s * 2 / 3))
         return outputs
 
 
@@ -67,6 +69,8 @@ def _measure_share(case: Case, steps: int, seed: int, *, is_balanced: bool) -> f
             loss.backward()
 
     loop = train_unbalanced(loader, model, accumulate, run_pass)
+    if is_balanced and case.splits:
+        check_rebatch(loader, model, lambda module, batch: module(batch[0], 0.0).square().mean())
     if is_balanced:
         options = {"cost": costs if case.sigma else None, "split": 1.25 if case.splits else None}
         loop = train_balanced(loader, model, accumulate, run_pass, **options)

@@ -15,6 +15,7 @@ from ripieno.errors import LoopError
 from ripieno.orchestrator.scripts.balancing.time_report import TimeReport
 from ripieno.orchestrator.train.balancing.waiting_causes import RankStep
 from tests.project.test_docs import ROOT, blocks
+from tests.support.own_loops import accept_loss
 
 LENGTHS = random.Random(0).choices([2, 3, 5, 9, 20, 70], k=50)
 DATA = [torch.randint(1, 9, (size,), generator=torch.Generator().manual_seed(n)) for n, size in enumerate(LENGTHS)]
@@ -40,7 +41,7 @@ def average_tokens(model, batch):
 
 def train(collate=pad, data=DATA, batch_size=4, **options):
     """Check each step's gradient. Return the shapes of the balanced and of the plain batches."""
-    model = make_model()
+    model = accept_loss(make_model())
     loader = DataLoader(data, batch_size, collate_fn=collate)
     tokens = [int(collate([sample]).count_nonzero()) for sample in data]
     shapes = []
@@ -90,7 +91,7 @@ def test_the_budget_holds_for_a_fixed_length_and_for_joined_multiples():
 
 def test_a_smaller_last_batch_keeps_its_weight_and_the_budget():
     loader = DataLoader(DATA[:10], 4, collate_fn=pad)
-    for step in balance(loader, make_model(), accumulate=3, cost=LENGTHS[:10], rebatch=True, max_rows=3):
+    for step in balance(loader, accept_loss(make_model()), accumulate=3, cost=LENGTHS[:10], rebatch=True, max_rows=3):
         passes = [(len(batch), step.weight) for batch in step]
     assert max(passes)[0] <= 3
     weights = sorted(weight / rows for rows, weight in passes for _ in range(rows))
@@ -111,7 +112,8 @@ def test_a_label_after_left_padding_keeps_whole_batches(side, masked, is_kept):
             "attention_mask": mask,
         }
 
-    steps = balance(DataLoader(DATA, 5, collate_fn=collate), make_model(), cost=LENGTHS, tokens=LENGTHS, rebatch=True)
+    model = accept_loss(make_model())
+    steps = balance(DataLoader(DATA, 5, collate_fn=collate), model, cost=LENGTHS, tokens=LENGTHS, rebatch=True)
     sizes = {len(batch["labels"]) for step in steps for batch in step if step.weight}
     assert (sizes == {5}) == is_kept
 
@@ -193,13 +195,20 @@ def test_a_mean_over_each_batchs_labels_keeps_its_gradient_with_less_padding(acc
 
 
 @pytest.mark.parametrize("is_checked", [False, True])
-def test_an_unchecked_loop_is_told_so(capsys, is_checked):
+def test_a_loop_keeps_whole_batches_until_its_loss_is_checked(capsys, is_checked):
     loader = DataLoader(DATA, 4, collate_fn=pad)
     model = make_model()
     if is_checked:
         check_rebatch(loader, model, average_tokens, tokens=LENGTHS)
-    list(balance(loader, model, tokens=LENGTHS, rebatch=True))
+    steps = balance(loader, model, accumulate=3, cost=LENGTHS, tokens=LENGTHS, rebatch=True)
+    batches = sorted(batch.tolist() for step in steps for batch in step if step.weight)
+    assert (batches == sorted(batch.tolist() for batch in loader)) != is_checked
     assert ("check_rebatch" in capsys.readouterr().err) != is_checked
+
+
+def test_split_needs_a_checked_loss():
+    with pytest.raises(LoopError, match="check_rebatch"):
+        list(balance(DataLoader(DATA, 4, collate_fn=pad), make_model(), split=2))
 
 
 def test_the_check_ignores_dropout_and_changes_nothing():

@@ -46,6 +46,14 @@ class ClassWeights(Tight):
         return nn.functional.cross_entropy(scores, targets, weight=CLASS_WEIGHTS)
 
 
+class Counting(Tight):
+    """Its loss depends on the number of passes, which no weight records."""
+
+    def loss(self, model: Any, batch: Any) -> Any:
+        model.passes = getattr(model, "passes", 0) + 1
+        return super().loss(model, batch) * model.passes
+
+
 class _Network(nn.Module):
     def __init__(self, width: int, dropout: float, norm: bool) -> None:
         super().__init__()

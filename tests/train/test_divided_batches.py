@@ -79,3 +79,10 @@ def test_a_gang_that_runs_out_gives_one_workers_model_with_class_weights(tmp_pat
     outcome = start(spec, open_pool=Workers({HOLDS: "5"}).open_pool)
     assert outcome.outcome == "done", outcome.reason
     torch.testing.assert_close(*(load_file(run.folder / "model.safetensors") for run in (outcome, whole)))
+
+
+def test_a_sharded_model_that_no_dry_run_has_built_is_checked_by_its_ranks(tmp_path):
+    spec = make_spec(tmp_path, {"per_worker": {"cpu": 2}}, "Counting", workers=1, trainer="fsdp", exchange="central")
+    outcome = start(spec, open_pool=Workers().open_pool)
+    assert outcome.outcome == "failed"
+    assert "neither saved" in outcome.reason

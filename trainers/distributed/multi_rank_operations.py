@@ -262,6 +262,8 @@ def prepare(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
         metrics |= measure_workload(
             block, float(ranks.all_reduce_sum(torch.tensor([flops]))), context, devices=ranks.size
         )
+        if training.shards_weights:  # the dry run cannot build a large one
+            step.require_stateless_loss(block)
     model.engine.shards.optimizer.state.clear()
     model.require_lockstep()
     return {}, {**metrics, "rehearsed": 1.0, "parameters": float(model.layout.parameters)}

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
+from math import isclose, isfinite
 from typing import Any, cast
 
 import msgspec
@@ -22,11 +23,13 @@ from ripieno.trainers.distributed.deepspeed_zero import ZeroBackend
 from ripieno.trainers.distributed.distributed_model import GangModel
 from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.weight_recasting import recast_products, recast_weights
+from ripieno.trainers.errors import ModelUnsupported
 from ripieno.trainers.hooks.task_hooks import has_hook
 from ripieno.trainers.operations.evaluate import collect_metrics, compare_metrics
 from ripieno.trainers.operations.operation_interface import Json
 from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.losses import KEEP_STATE
 from ripieno.trainers.tasks.metric_accumulation import MetricState
 from ripieno.trainers.tasks.metrics import check_weight
 from ripieno.trainers.tensors.deterministic_sums import squared_norm
@@ -93,6 +96,27 @@ class GangStep(TrainingStep):
         if (rank := self._ranks.rank) == 0:  # it matches a single process
             return super().seed_rngs(work_id)
         return seed_rngs(derive_seed(self.context.seed, f"rank {rank}", work_id), self.context.device)
+
+    def require_stateless_loss(self, indices: Tensor) -> None:
+        """Raise ModelUnsupported if a pass leaves state outside the buffers that changes the next one's loss."""
+        part = self.context.split_step(indices, self.context.division.get_training_size(self.options.micro_batch_size))[
+            0
+        ]
+        buffers = {name: buffer.clone() for name, buffer in self.model.buffers()}
+        losses = []
+        for _ in range(2):
+            with self.seed_rngs(0), torch.no_grad():
+                losses.append(float(self._forward(part if len(part) else indices[:1])[0]))
+            self.model.load_buffers(buffers)
+        self.model.engine.shards.publish()  # reshard
+        if all(map(isfinite, losses)) and not isclose(
+            *losses, rel_tol=1e-6 if self.context.device.type == "cpu" else 1e-3
+        ):
+            raise ModelUnsupported(
+                f"{type(self.context.task).__name__}.loss() depends on state that is neither saved nor sent to "
+                f"workers: it is {losses[0]:.9g} and then {losses[1]:.9g} with the same weights, samples and seed. "
+                f"{KEEP_STATE}"
+            )
 
     def is_interrupted(self) -> bool:
         return self._shares.interrupted

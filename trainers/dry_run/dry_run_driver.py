@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -21,13 +22,19 @@ from ripieno.trainers.dry_run.errors import USER_ERRORS, CheckFailed, TooFewSamp
 from ripieno.trainers.dry_run.hook_checks import check_hooks
 from ripieno.trainers.dry_run.input_and_report_types import DryRunPlan, Finding, FindingTopic, Metrics
 from ripieno.trainers.dry_run.model_and_data_checks import DRY_RUN_SAMPLES, pick_spaced_indices
-from ripieno.trainers.dry_run.state_dict_completeness import ModelPair, build_model_pair, require_no_hidden_state
+from ripieno.trainers.dry_run.state_dict_completeness import (
+    ModelPair,
+    UsedLosses,
+    build_model_pair,
+    require_no_hidden_state,
+)
 from ripieno.trainers.errors import FreezePatternUnmatched, ModelUnsupported
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.optimizing.task_optimizer import resolve_optimizer
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.losses import compute_raw_loss, run_batch_backward
 from ripieno.trainers.tasks.task_base_class import Task
+from ripieno.trainers.training.batch_division import is_out_of_memory
 from ripieno.trainers.training.epoch_batches import get_block
 from ripieno.trainers.training.worker_context import Context
 
@@ -41,7 +48,7 @@ LARGE_MODEL_PARAMETERS = 5_000_000
 
 
 def run_dry_run(
-    context: Context, plan: DryRunPlan, mode: Determinism = "strict"
+    context: Context, plan: DryRunPlan, mode: Determinism = "strict", *, is_on_workers_device: bool = True
 ) -> tuple[tuple[Finding, ...], Metrics]:
     """Run one batch of each split. Return the problems found and the available metric names.
 
@@ -50,12 +57,13 @@ def run_dry_run(
 
     Args:
         mode: Treatment of nondeterministic operations; see `make_deterministic`.
+        is_on_workers_device: False leaves a large model to the dry run on a worker's GPU.
     Cost: loads the splits and builds the model twice; one forward and backward pass, one forward pass per split, and
         four more forward passes.
     """
     # otherwise summation order could differ between the two models
     threads = torch.get_num_threads() if mode == "strict" else 1
-    dry_run = _DryRun(context, plan, threads)
+    dry_run = _DryRun(context, plan, threads, is_on_workers_device)
     with _use_worker_settings(mode), warnings.catch_warnings(action="ignore"):
         dry_run.run()
     return tuple(dry_run.findings), dry_run.metrics
@@ -66,6 +74,9 @@ class _DryRun:
     context: Context
     plan: DryRunPlan
     threads: int  # available to a large model
+    is_on_workers_device: bool
+    has_model: bool = False
+    is_large: bool = False  # see `MAX_MODEL_BYTES`
     sizes: tuple[int, ...] = (DRY_RUN_SAMPLES,)  # batch sizes to try, in order
     findings: list[Finding] = field(default_factory=list)
     metrics: dict[Split, frozenset[str]] = field(default_factory=dict)
@@ -78,11 +89,40 @@ class _DryRun:
                 samples[split] = model_and_data_checks.count_samples(self.context, split)
         with self._record_errors(FindingTopic.TASK):
             model_and_data_checks.require_same_order(self.context, [split for split in samples if samples[split]])
+        self._check_order(samples)
+        try:
+            used_losses = self._check_model(samples)
+        finally:
+            if self.is_large:
+                self._release_model()
+        if used_losses is not None:
+            with self._record_errors(FindingTopic.TASK):
+                used_losses.require_equal_in_new_model(self.plan)
+        if self.has_model:
+            self._check_predictions(samples.get(Split.VALIDATION, 0))
+
+    def _check_order(self, samples: Mapping[Split, int]) -> None:
+        for split in filter(samples.get, self.plan.trained_splits):
+            with self._record_errors(FindingTopic.TASK):
+                model_and_data_checks.require_order(self.context, split, samples[split])
+                if self.plan.balances:
+                    model_and_data_checks.require_costs(self.context)
+
+    def _release_model(self) -> None:
+        self.context.release_model()
+        gc.collect()
+
+    def _check_model(self, samples: Mapping[Split, int]) -> UsedLosses | None:
+        """Run the checks on the used model. For a large one, return the check that needs its memory."""
+        trainer = self.plan.trainer and msgspec.convert(self.plan.trainer, TrainerSettings)
+        is_sharded = bool(trainer and trainer.shards_weights)  # its ranks check it, and no process could hold it
+        may_be_large = self.is_on_workers_device and any(samples.values()) and not is_sharded
         pair = None
         with self._record_errors(FindingTopic.MODEL):
-            pair = build_model_pair(self.context, self.plan)
+            pair = build_model_pair(self.context, self.plan, may_be_large=may_be_large)
         if pair is None:
-            return
+            return None
+        self.has_model, self.is_large = True, pair.new is None
         self._resolve_optimizers(pair.used)
         if pair.used.layout.parameters >= LARGE_MODEL_PARAMETERS:
             self.sizes = (2, DRY_RUN_SAMPLES)
@@ -93,7 +133,8 @@ class _DryRun:
         for split in self.plan.evaluated_splits if not any(finding.raised for finding in self.findings) else ():
             if samples.get(split):  # metrics would repeat an exception from the loss
                 self._check_evaluation(pair.used, split)
-        for split, indices in [*self.gradient_samples.items()][:1] if not self.findings else ():
+        checked = [*self.gradient_samples.items()][:1]
+        for split, indices in checked if not (self.findings or self.is_large) else ():
             with self._record_errors(FindingTopic.TASK):
                 require_no_hidden_state(self.context, pair, split, indices)
         if self.plan.optimizers and not self.findings:
@@ -102,14 +143,20 @@ class _DryRun:
         if self.plan.trainer is not None and Split.TRAIN in self.gradient_samples and not self.findings:
             with self._record_errors(FindingTopic.TRAINER):
                 require_lockstep(self.context, pair, self.plan.trainer)
-        if self.plan.predicts and samples.get(Split.VALIDATION):
+        if self.plan.trained_splits and not self.findings:
+            self.context.task._warn_of_differences(pair.used.module.train() if pair.new is None else pair.new)
+        for split, indices in checked if self.is_large and not self.findings else ():
+            with self._record_errors(FindingTopic.TASK):
+                return UsedLosses(self.context, pair, split, indices)
+        return None
+
+    def _check_predictions(self, samples: int) -> None:
+        if self.plan.predicts and samples:
             with self._record_errors(FindingTopic.PREDICTIONS):
-                model_and_data_checks.check_ensemble_predictions(self.context, self.plan, samples[Split.VALIDATION])
-        if self.plan.flips and samples.get(Split.VALIDATION):
+                model_and_data_checks.check_ensemble_predictions(self.context, self.plan, samples)
+        if self.plan.flips and samples:
             with self._record_errors(FindingTopic.NEGATIVE_FLIPS):
                 model_and_data_checks.check_classification(self.context, self.plan)
-        if self.plan.trained_splits and not self.findings:
-            self.context.task._warn_of_differences(pair.new)
 
     def _resolve_optimizers(self, model: FlatModel) -> None:
         resolved = {}
@@ -131,16 +178,14 @@ class _DryRun:
         attempts.append(get_block(torch.arange(min(count, batch_size + 2)), 0, batch_size))
         found = len(self.findings)
         with self._record_errors(FindingTopic.TASK):
-            model_and_data_checks.require_order(self.context, split, count)
-            if self.plan.balances:
-                model_and_data_checks.require_costs(self.context)
             model_and_data_checks.require_classes(self.context, pair.used, split, attempts[0])
             require_finite_samples(self.context, pair.used, split)
             self.gradient_samples[split] = _try_in_order(
                 attempts,
                 lambda indices: model_and_data_checks.take_gradient(self.context, self.plan, pair, split, indices),
             )
-        for name, settings in self.plan.optimizers.items() if len(self.findings) == found else ():
+        # For a large model, the optimizer's state would be the largest part. Its errors end the run's first step.
+        for name, settings in self.plan.optimizers.items() if len(self.findings) == found and not self.is_large else ():
             with self._record_errors(FindingTopic.OPTIMIZER, name):
                 model_and_data_checks.take_step(pair.used, settings)
         if (
@@ -192,7 +237,17 @@ def _try_in_order(attempts: Sequence[Tensor], attempt: Callable[[Tensor], T]) ->
             return attempt(indices)
         except CheckFailed:
             continue
-    return attempt(attempts[-1])
+    try:
+        return attempt(attempts[-1])
+    except CheckFailed as error:
+        if not is_out_of_memory(error):
+            raise
+    try:
+        return attempt(attempts[0][:1])  # the run would divide its batches
+    except CheckFailed as error:
+        if error.raised:  # the task may need more samples
+            raise CheckFailed(error.problem) from torch.OutOfMemoryError()
+        raise
 
 
 @contextmanager

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import copy
+import gc
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import replace
 from math import isclose
 from typing import Any, NamedTuple
 
@@ -23,33 +25,41 @@ from ripieno.trainers.models.model_construction import build_model
 from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.losses import compute_raw_loss
-from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.tasks.losses import KEEP_STATE, compute_raw_loss
+from ripieno.trainers.tensors.safetensors_encoding import Tensors, same_bits
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import FROZEN, PARAMETERS
 from ripieno.trainers.weights.model_file import find_first_mismatch, require_loadable
 
 MAX_MODEL_BYTES = 1_200_000_000
-"""Largest model that the dry run builds. For a larger one, only the data is checked."""
+"""Largest model of which the dry run keeps two at a time."""
+
+TRAINING_COPIES = 3
+"""Of the trainable parameters, besides the model's own: the weights, the gradient, and the gradient as a flat value."""
 
 
 class ModelPair(NamedTuple):
-    """The model that all checks run on (`used`), its initial weights (`first`) and an unused second model (`new`)."""
+    """The model that all checks run on (`used`), its initial weights (`first`) and an unused second model (`new`).
+
+    A large model has no second one beside it, and is the context's cached model; see `UsedLosses`.
+    """
 
     used: FlatModel
     first: Tensors
-    new: nn.Module
+    new: nn.Module | None
 
 
-def build_model_pair(context: Context, part: DryRunPlan) -> ModelPair | None:
-    """Build both models; None if the model is too large for a dry run. Raises CheckFailed."""
+def build_model_pair(context: Context, part: DryRunPlan, *, may_be_large: bool) -> ModelPair | None:
+    """Build the models; None for a large one, unless `may_be_large`. Raises CheckFailed."""
     arguments = ", ".join(f"{name}={value!r}" for name, value in strip_freeze_patterns(part.model).items())
     call = f"{type(context.task).__name__}.model({arguments})"
     with report_user_errors(call):
         try:
             module = _build_if_small(context, part, call)
         except _ModelTooLarge:
-            return None
+            module = _ModelTooLarge
+        if module is _ModelTooLarge:  # the traceback has now released the unfinished model
+            return _build_alone(context, part, call) if may_be_large else None
         if not isinstance(module, nn.Module):
             raise CheckFailed(f"{call} returned {type(module).__name__}, but must return a torch.nn.Module")
         if lazy := [name for name, parameter in module.named_parameters() if is_lazy(parameter)]:
@@ -65,33 +75,95 @@ def build_model_pair(context: Context, part: DryRunPlan) -> ModelPair | None:
         return ModelPair(used, first, new.to(context.device))
 
 
+def _build_alone(context: Context, part: DryRunPlan, call: str) -> ModelPair:
+    gc.collect()
+    model = context.model(part.model)
+    if context.device.type == "cpu" and part.trained_splits:  # Linux would end this process without an error
+        trained_bytes = model.layout.size * model.layout.dtype.itemsize
+        _require_memory(
+            replace(part, offloaded=0), f"training {call}", _count_bytes(model.module) + TRAINING_COPIES * trained_bytes
+        )
+    return ModelPair(model, model.weights(), None)
+
+
 def require_no_hidden_state(context: Context, pair: ModelPair, split: Split, indices: Tensor) -> None:
     """Raise CheckFailed unless the loss depends only on the weights, the samples and the seeded generators.
 
     Any other state in the model or task is neither saved nor sent to other processes.
     """
-    task, layout = type(context.task).__name__, pair.used.layout
-    halved = {**pair.first, PARAMETERS: pair.first[PARAMETERS] / 2}  # weights that neither model has seen
-    with report_user_errors(f"{task}.loss(), called on a model that had already been evaluated,"):
+    assert pair.new is not None
+    layout, halved = pair.used.layout, _halve(pair.first)
+    with _report_loss_errors(context):
         # a buffer changed by the checks on the other model
         moved = find_first_mismatch(pair.new, layout.to_state_dict(pair.first))
         pair.used.load(halved)
         if name := moved or find_first_mismatch(pair.new, layout.to_state_dict(pair.first)):
-            raise CheckFailed(
-                f"{task}.model() shares {name} between the models that it returns, so training one changes the other. "
-                "Create all mutable tensors anew in each call, or return a copy.deepcopy"
-            )
+            raise _describe_sharing(context, name)
         pair.new.load_state_dict(layout.to_state_dict(halved))
         batch = context.batch(split, indices)
         for training in (False, True):
             before, now = (_format_loss(context, module, batch, training) for module in (pair.used.module, pair.new))
-            if before != now and not _is_rounding(context, before, now):
-                raise CheckFailed(
-                    f"{task}.loss() depends on state that is neither saved nor sent to workers: it is {before} for a "
-                    f"used model but {now} for a new one with the same weights, samples and seed. Keep all state in "
-                    "parameters and buffers (register_buffer). Avoid buffers with persistent=False, mutable or random "
-                    "attributes, and counters or generators in the model or the task"
-                )
+            _require_equal(context, before, now)
+
+
+class UsedLosses:
+    """`require_no_hidden_state` for a large model. The used model's losses are kept, so that it can be freed."""
+
+    def __init__(self, context: Context, pair: ModelPair, split: Split, indices: Tensor) -> None:
+        self._context, self._weights = context, _halve(pair.first)
+        with _report_loss_errors(context):
+            pair.used.load(self._weights)
+            self._batch = context.batch(split, indices)
+            self._losses = [_format_loss(context, pair.used.module, self._batch, mode) for mode in (False, True)]
+
+    def require_equal_in_new_model(self, part: DryRunPlan) -> None:
+        """Build the second model and compare its losses. Raises CheckFailed."""
+        context, weights = self._context, self._weights
+
+        def build(seed: int) -> FlatModel:
+            with seed_rngs(seed, context.device):
+                return FlatModel(build_model(context.task, part.model), context.device)
+
+        with _report_loss_errors(context):
+            new = build(context.seed + 1)
+            if FROZEN in weights and not same_bits(weights[FROZEN], new.layout.frozen_hash[FROZEN]):
+                del new  # its frozen parameters are random
+                gc.collect()
+                new = build(context.seed)
+            views = zip(new.layout.pieces, new.trained.values(), new.layout.views(weights[PARAMETERS]), strict=True)
+            for piece, parameter, loaded in views:
+                if loaded.any() and torch.equal(parameter.detach().cpu(), loaded):
+                    raise _describe_sharing(context, piece.name)
+            new.load(weights)
+            for before, training in zip(self._losses, (False, True), strict=True):
+                _require_equal(context, before, _format_loss(context, new.module, self._batch, training))
+
+
+def _halve(weights: Tensors) -> Tensors:
+    """Return weights that no model has seen."""
+    return {**weights, PARAMETERS: weights[PARAMETERS] / 2}
+
+
+def _report_loss_errors(context: Context) -> AbstractContextManager[None]:
+    return report_user_errors(
+        f"{type(context.task).__name__}.loss(), called on a model that had already been evaluated,"
+    )
+
+
+def _describe_sharing(context: Context, name: str) -> CheckFailed:
+    return CheckFailed(
+        f"{type(context.task).__name__}.model() shares {name} between the models that it returns, so training one "
+        "changes the other. Create all mutable tensors anew in each call, or return a copy.deepcopy"
+    )
+
+
+def _require_equal(context: Context, before: str, now: str) -> None:
+    if before != now and not _is_rounding(context, before, now):
+        raise CheckFailed(
+            f"{type(context.task).__name__}.loss() depends on state that is neither saved nor sent to workers: it is "
+            f"{before} for a used model but {now} for a new one with the same weights, samples and seed. "
+            f"{KEEP_STATE}"
+        )
 
 
 def _is_rounding(context: Context, first: str, other: str) -> bool:
@@ -113,7 +185,7 @@ def _copy_leaf(part: Any) -> Any:
 
 
 def _build_if_small(context: Context, part: DryRunPlan, call: str) -> object:
-    """Build the model. Raises _ModelTooLarge to skip it, or CheckFailed if it does not fit in memory."""
+    """Build the model. Raises _ModelTooLarge, or CheckFailed if it does not fit in memory."""
     try:
         with _limit_model_size(), seed_rngs(context.seed, context.device):
             module: object = build_model(context.task, part.model)
@@ -144,7 +216,7 @@ def _require_memory(part: DryRunPlan, call: str, size_bytes: int) -> None:
 
 
 class _ModelTooLarge(BaseException):
-    """The model is too large for a dry run. A BaseException, so that user code does not catch it."""
+    """The model is above `MAX_MODEL_BYTES`. A BaseException, so that user code does not catch it."""
 
 
 @contextmanager

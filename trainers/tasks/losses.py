@@ -15,6 +15,12 @@ from ripieno.trainers.tasks.metrics import Weighted, check_weight, count_cross_e
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.device_transfer import Scalar
 
+KEEP_STATE = (
+    "Keep all state in parameters and buffers (register_buffer). Avoid buffers with persistent=False, mutable or "
+    "random attributes, and counters or generators in the model or the task"
+)
+"""The advice for a loss that depends on state outside the weights."""
+
 
 class BatchLoss(NamedTuple):
     """A batch's scalar mean loss and its weight. With weight 0 no target counts, and the mean is 0."""

@@ -154,7 +154,7 @@ def compare_means(
     def run(batch: Any, differentiated: Sequence[Tensor] = (), disturbed: int | None = None) -> _Pass:
         batch = deepcopy(batch)
         with (
-            torch.set_grad_enabled(bool(differentiated)),
+            torch.set_grad_enabled(bool(parameters)),  # a loss may take gradients itself
             _restore_attributes([*model.modules(), *owners]),
             _ComparisonWatch(disturbed, fixes_noise=fixes_noise) as watch,
         ):

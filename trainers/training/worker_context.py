@@ -207,6 +207,11 @@ class Context:
         self._discarded.collect()
         return self._models.get(_make_cache_key(arguments), lambda: self._build_resident_model(arguments))
 
+    def release_model(self) -> None:
+        """Drop the cached model and its optimizer."""
+        self._models.clear()
+        self._steppers.clear()
+
     def find_model_with_base(self, arguments: Mapping[str, Any]) -> FlatModel | None:
         """Return the cached model if it has these arguments and a frozen base, which no second model should load."""
         model = self._models.find(_make_cache_key(arguments))

@@ -72,7 +72,7 @@ class StageDryRun:
         plan: The model, data and optimizers to try.
         optimizers: Key path of each optimizer, by name.
         metrics: Each validation metric that the stage selects by, with its key path.
-        extra_plans: Further configurations, by label, that are only trained and only while time remains.
+        extra_plans: Further configurations, by label, that are only trained.
         objectives: Names of further metrics or costs that the stage optimizes.
         advise: Logs advice on the settings, after a dry run without findings.
     """

@@ -73,7 +73,8 @@ def balance(
         cost: Each sample's cost in any unit, such as its length, as a sequence or a function of its index.
         tokens: Each sample's number of terms in the loss, in the same form. The gradient is then that of the mean over
             all tokens of the step, if a batch's loss is the mean over its own.
-        split: Move samples instead of whole batches. The value caps a batch, as a multiple of its usual size.
+        split: Move samples instead of whole batches. The value caps a batch, as a multiple of its usual size. Call
+            `check_rebatch` first.
         multiple: With `rebatch` or `split`, the size of every batch that is changed is a multiple of this.
         start_step: The number of steps to leave out of the first epoch. Their batches are loaded only if the
             loader is used as it is.
@@ -81,7 +82,7 @@ def balance(
             every batch and its usual number of steps.
         no_sync: With FSDP2, reduce the gradients only in a step's last pass. That needs memory for whole gradients.
         rebatch: Form each step's batches again from its samples, which removes padding and waiting. The loss must be a
-            mean over independent samples, or over tokens with `tokens` given; see `check_rebatch`.
+            mean over independent samples, or over tokens with `tokens` given. Call `check_rebatch` first.
         max_tokens: With `rebatch`, the most tokens in a batch, with padding, in the unit of `cost`. The default is the
             size of the sampler's largest batch so far.
         max_rows: With `rebatch`, the most samples in a batch. The default is four times the batch size.

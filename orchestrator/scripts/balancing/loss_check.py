@@ -42,7 +42,7 @@ def check_rebatch(
     cost: Sequence[float] | Callable[[Any], float] | None = None,
     tokens: Sequence[float] | Callable[[Any], float] | None = None,
 ) -> None:
-    """Check that `balance` with `rebatch` or `split` keeps a loss's gradient. Call it on all ranks, before training.
+    """Check a loss, which allows `balance` to use `rebatch` or `split`. Call it on all ranks, before training.
 
     It compares two batches of up to three samples with their parts, without dropout, and leaves the model and the
     random generators as they were. For a sharded model, it compares only the losses.

@@ -95,7 +95,7 @@ class ModelState:
         assert found is not None
         self.divider = SampleDivider(found, self.team, replace(options, check_loss=None), may_spread=may_spread)
         if found.whole_because and (options.max_tokens or options.max_rows):
-            raise LoopError(f"max_tokens and max_rows cannot be kept, because {found.whole_because}. Remove them.")
+            raise LoopError(f"max_tokens and max_rows must go while batches stay whole: {found.whole_because}.")
         self.say(self.divider.describe_level())
 
     def divide(self, dealt: list[list[Batch]], options: Options, absent: Collection[int] = ()) -> Division:

@@ -48,6 +48,7 @@ TOKEN_MEAN = (
     "the labels differ in length, so a mean over a batch's tokens depends on the division. Call `check_rebatch` "
     "first, or pass `tokens` for the mean over all tokens of a step"
 )
+UNCHECKED = "the loss is not checked. Call `check_rebatch(loader, model, loss_fn)` before the loop"
 UNKNOWN_TOKENS = "the loss is a mean over each batch's own tokens, but `labels` does not tell their number"
 
 checked_losses = WeakKeyDictionary[nn.Module, LossKind]()
@@ -180,7 +181,8 @@ def _find_obstacle(model: nn.Module, options: Options, shapes: Sequence[_Shape],
     is_unknown = options.check_loss is None and options.tokens is None and label_shift is None
     if is_unknown and len({shape.labels for shape in shapes[:-1]}) > 1:
         return TOKEN_MEAN
-    return find_batch_dependence(model)
+    is_checked = options.check_loss is not None or find_checked_loss(model) is not None
+    return find_batch_dependence(model) or ("" if is_checked else UNCHECKED)
 
 
 def _list_samples(batches: Sequence[Batch]) -> list[_Sample]:

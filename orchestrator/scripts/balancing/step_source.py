@@ -16,16 +16,16 @@ from ripieno.orchestrator.scripts.balancing.backends import Backend, Work
 from ripieno.orchestrator.scripts.balancing.layer_order import LayerOrder
 from ripieno.orchestrator.scripts.balancing.loop_options import Options
 from ripieno.orchestrator.scripts.balancing.model_state import ModelState
-from ripieno.orchestrator.scripts.balancing.rebatch_probe import combine_findings, find_checked_loss, probe_rebatching
+from ripieno.orchestrator.scripts.balancing.rebatch_probe import (
+    UNCHECKED,
+    combine_findings,
+    find_checked_loss,
+    probe_rebatching,
+)
 from ripieno.orchestrator.scripts.balancing.step_clock import StepClock
 from ripieno.orchestrator.scripts.balancing.step_division import Batch, Division
 from ripieno.orchestrator.scripts.balancing.step_totals import StepTotals
 from ripieno.orchestrator.scripts.loading.batch_loading import BatchReader
-
-UNCHECKED = (
-    "the loss is not checked, and `rebatch` changes the gradient of one that depends on its batch. Call "
-    "`check_rebatch` before the loop"
-)
 
 
 class StepSource(ABC):
@@ -41,8 +41,10 @@ class StepSource(ABC):
     may_take_over = False
 
     def __init__(self, loader: DataLoader[Any], backend: Backend, options: Options, state: ModelState) -> None:
-        checked = find_checked_loss(backend.model) if options.split and options.tokens is None else None
-        if checked is not None and checked.label_shift is not None:
+        checked = find_checked_loss(backend.model) if options.split else None
+        if options.split and checked is None:
+            raise LoopError(f"`split` moves samples between batches, but {UNCHECKED}.")
+        if checked is not None and checked.label_shift is not None and options.tokens is None:
             raise LoopError("`split` would change a mean over each batch's own tokens. Pass rebatch=True instead.")
         self.loader = loader
         self.backend = backend
@@ -175,9 +177,6 @@ class StepSource(ABC):
                 own.all_reduce.cost = 0.0
             state.findings.rebatching = reduce(own, combine_findings)
         state.begin_rebatching(self.options, may_spread=not self.may_take_over)
-        is_checked = self.options.check_loss is not None or find_checked_loss(self.backend.model) is not None
-        if not (is_checked or state.findings.rebatching.whole_because):
-            state.say(UNCHECKED)
 
     def _start_reading(self, reader: BatchReader) -> None:
         self._read = reader.start(self._requests.__getitem__)

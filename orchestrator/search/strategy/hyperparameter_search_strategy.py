@@ -14,6 +14,7 @@ from ripieno.orchestrator.engine.core.messages import (
     AGGREGATOR,
     NONE,
     Actions,
+    Cause,
     Counts,
     Failure,
     Json,
@@ -492,7 +493,8 @@ class TrialSearch(SteeredSearch):
             if state.metric_error:
                 raise RunFailed(f"{reason}: {state.metric_error}")
             is_federated = "federate" in self.settings.plan.training.options
-            if state.traceback or (is_federated and state.failed):
+            is_refused = any(trial.cause.startswith(f"{Cause.OUT_OF_MEMORY}: ") for trial in self.trials.values())
+            if state.traceback or is_refused or (is_federated and state.failed):
                 raise RunFailed(f"{reason}: {'; '.join(self.table.causes())}", traceback=state.traceback)
             if not state.failed and not state.stepped:
                 raise RunFailed(f"{reason}: {NON_FINITE_DATA_HINT}")

@@ -60,6 +60,11 @@ CORRECTIONS = (
         "writes the Python value",
         "A model learned a list or None in Python's notation as its text.",
     ),
+    Difference(
+        "test_rebatch.py::.*(the_plain_scripts|budget|bounds_the_shapes|after_left_padding)",
+        r"the loss is not checked|or not True|assert \(\{5\} == \{5\}",
+        "`rebatch` moved the samples of an unchecked loss, which changed the gradient of one with class weights.",
+    ),
 )
 """Each with the wrong result that it corrects."""
 

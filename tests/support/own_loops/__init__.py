@@ -64,3 +64,12 @@ def make_tokens(samples):
     tokens = torch.randint(128, (samples, 9), generator=torch.Generator().manual_seed(0))
     tokens[:, 0] = torch.arange(samples)
     return tokens
+
+
+def accept_loss(model):
+    """Give a model the verdict of a passed `check_rebatch`, without the passes, which a test would count."""
+    from ripieno.orchestrator.scripts.balancing.loop_options import LossKind
+    from ripieno.orchestrator.scripts.balancing.rebatch_probe import checked_losses
+
+    checked_losses[model] = LossKind()
+    return model

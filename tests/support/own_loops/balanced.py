@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset, defa
 
 from ripieno.distributed import BackupWorkers, balance, init_process_group
 from ripieno.errors import LoopError
-from tests.support.own_loops import get_rank
+from tests.support.own_loops import accept_loss, get_rank
 
 LENGTH = 5
 KEPT = []
@@ -171,6 +171,7 @@ def train(
 
     if is_balanced:
         tokens = lengths if per_token else None
+        accept_loss(model)
         steps = balance(
             loader, model, accumulate=accumulate, cost=cost, tokens=tokens, start_step=start_step, **options
         )
@@ -234,7 +235,7 @@ def follow_straggler(backend="ddp", is_loading=False, calls=1, **options):
     model = wrap(make_model(Sleep(0.025 if get_rank() == 1 and not is_loading else 0.005)), backend, 1, 1)[0]
     batch_size = 4 // options.get("accumulate", 1)
     data = (SlowData if is_loading else TensorDataset)(*make_data(48 * dist.get_world_size()).tensors)
-    steps = balance(DataLoader(data, batch_size, sampler=DistributedSampler(data)), model, **options)
+    steps = balance(DataLoader(data, batch_size, sampler=DistributedSampler(data)), accept_loss(model), **options)
     return {"samples": run_loop(steps, lambda inputs: sum(model(inputs) for _ in range(calls))), "speeds": steps.speeds}
 
 
@@ -307,6 +308,7 @@ def misuse(name, has_backups=False):
             options["accumulate"] += rank
         case "batch norm" | "frozen batch norm" | "no weight":
             options["split"] = 1.5
+            accept_loss(model)
         case "negative cost":
             options["cost"] = [-1 if index == 7 else 1 for index in range(48)]
         case "missing cost":

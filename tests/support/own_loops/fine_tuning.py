@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader
 from ripieno.accelerate import BalancedAccelerator
 from ripieno.distributed import check_rebatch, init_process_group
 from ripieno.huggingface import BalancedTrainer
-from tests.support.own_loops import get_rank
+from tests.support.own_loops import accept_loss, get_rank
 from tests.support.own_loops.balanced import average, gather_weights
 
 WORDS = 32
@@ -178,6 +178,8 @@ def train_accelerate(balancing, wrapper, accumulate, model, loss="", clips_alway
     model, optimizer, batches = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
     if balancing and loss == "batch tokens":
         check_rebatch(batches, model, lambda model, batch: compute_loss(model, batch, loss), cost=LENGTHS)
+    elif balancing:
+        accept_loss(model)
     if balancing:
         batches = accelerator.balance(batches, model, cost=LENGTHS, tokens=None if loss else lambda _: 1, **balancing)
     losses = []

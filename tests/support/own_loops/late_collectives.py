@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 from ripieno.distributed import BackupWorkers, balance, init_process_group
 from ripieno.errors import LoopError
 from ripieno.orchestrator.scripts.balancing.model_state import ModelState
+from tests.support.own_loops import accept_loss
 from tests.support.own_loops.balanced import (
     average,
     collate_with_padding,
@@ -112,7 +113,7 @@ def train(is_balanced, body="log_number", backend="ddp", is_even=True, passes="a
     batches = list(loader)
     steps = [batches[first : first + ACCUMULATE] for first in range(0, len(batches), ACCUMULATE)]
     if is_balanced:
-        steps = balance(loader, model, accumulate=ACCUMULATE, cost=cost, **options)
+        steps = balance(loader, accept_loss(model), accumulate=ACCUMULATE, cost=cost, **options)
     logged = []
     samples = []
     error = ""

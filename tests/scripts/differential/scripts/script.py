@@ -17,6 +17,7 @@ from tests.scripts.differential.scripts.data import PADDING, Data, count_tokens
 from tests.scripts.differential.scripts.events import Events
 from tests.scripts.differential.scripts.models import Net
 from tests.support.autosave_node import request_stop
+from tests.support.own_loops import accept_loss
 
 LATER_STEPS = (3, 6)
 
@@ -51,6 +52,8 @@ class Script:
         self.saves = start + 1 < combination.starts
         self.data = Data(combination, self.rank, self.ranks)
         self.net = Net(combination.model)
+        if combination.level == "rebatch" and combination.framework in ("own", "accelerate"):
+            accept_loss(self.net)
         self.balancing = {"cost": self.data.cost, "rebatch": combination.level == "rebatch"}
         self.get_step = None
         self.is_stopped = STOP_AT in os.environ
