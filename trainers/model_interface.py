@@ -11,6 +11,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+TARGET_TRANSFORM = "transformed test targets"
+"""The subject of a `Difference` between two transforms of the targets."""
+
 
 class Transform(msgspec.Struct, frozen=True, omit_defaults=True):
     """The effect of an `ArrowData` transform on the input columns.
@@ -54,6 +57,11 @@ class ModelInterface(msgspec.Struct, frozen=True, omit_defaults=True):
         prepared_by: The task's method that prepares inputs in a way that this record does not hold.
         unverified: `Task.data` may have prepared the inputs; the files that it read are unknown.
         outputs: What the model returns, if the task has its own loss or states it; see `find_output_kind`.
+        fingerprint: That of a table whose transform has neither steps nor a probe; see `fingerprint_dataset`.
+        describes_targets: The next three fields are known, even if empty.
+        target_probe: What a table's transform makes of made-up targets, by which two transforms are compared.
+        target_inverse: The steps that take outputs or class indices to the targets' own units, if they differ.
+        target_problem: Why outputs in other units cannot be converted, with the fix.
     """
 
     task: str = ""
@@ -73,6 +81,11 @@ class ModelInterface(msgspec.Struct, frozen=True, omit_defaults=True):
     prepared_by: str = ""
     unverified: bool = False
     outputs: str = ""
+    fingerprint: float | None = None
+    describes_targets: bool = False
+    target_probe: list[float] = []
+    target_inverse: list[Any] = []
+    target_problem: str = ""
 
     def to_json(self) -> str:
         """Return JSON, or "" if nothing is known. Unlike msgspec's, Python's encoder keeps infinite constants."""
@@ -138,6 +151,8 @@ def find_differences(first: ModelInterface, second: ModelInterface) -> Iterator[
             yield columns
     if first.transform and second.transform and not first.transform.matches(second.transform):
         yield Difference("transform", first.transform, second.transform)
+    if first.target_probe and second.target_probe and not _are_close(first.target_probe, second.target_probe):
+        yield Difference(TARGET_TRANSFORM, _format(first.target_probe), _format(second.target_probe))
     if first.chat_template and second.chat_template and first.chat_template != second.chat_template:
         yield Difference("chat template", repr(first.chat_template), repr(second.chat_template))
     for subject, field in (("fill values", "fills"), ("tokenizer", "tokenizer"), ("processor", "processor")):

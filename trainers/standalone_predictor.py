@@ -12,7 +12,7 @@ import os
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 from io import BytesIO
-from math import log
+from math import log, prod
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 
 INTERFACE_FILE, GRAPH_FILE = "ripieno.json", "model.pt2"
+PREPARED = "prepared"  # the key of a request whose array bypasses a table's transform
 MAX_ANSWER_TOKENS = 30  # as in transformers' question-answering pipeline
 
 ENSEMBLE_FILE, MEMBER_FOLDER = "ensemble.json", "member-{}"
@@ -97,6 +98,17 @@ def run_steps(steps: Sequence[Any], inputs: Sequence[Tensor]) -> list[Tensor]:
         result = getattr(NAMESPACES[namespace], name)(*decode(args), **{k: decode(v) for k, v in kwargs.items()})
         values += result if isinstance(result, tuple | list) else [result]
     return list(decode(steps[-1]))
+
+
+def restore_targets(steps: Sequence[Any] | None, values: Tensor) -> Tensor:
+    """Return a model's outputs or class indices in the targets' own units, given the recorded inverse transform."""
+    return run_steps(steps, [values.cpu()])[0] if steps else values
+
+
+def describe_raw_array(forms: Sequence[Any]) -> tuple[np.dtype[Any], list[int]]:
+    """Return the dtype and shape of one array that holds a table's input columns, side by side if there are several."""
+    dtype = np.result_type(*("uint8" if name == "image" else name for name, _ in forms))
+    return dtype, [-1, *forms[0][1]] if len(forms) == 1 else [-1, sum(prod(shape) for _, shape in forms)]
 
 
 def _read_bytes(value: Any) -> Any:
@@ -453,7 +465,8 @@ class Predictor:
         self.kind, self.columns = self.interface["kind"], self.interface["columns"]
         self.device = "cpu"
         if self.kind == "table":
-            self.model: Any = torch.export.load(Path(folder, GRAPH_FILE)).module()
+            self._graph = torch.export.load(Path(folder, GRAPH_FILE))
+            self.model: Any = self._graph.module()
             return
         self.model = _load_pretrained(Path(folder))
         if isinstance(self.model, _PretrainedEnsemble):
@@ -462,6 +475,11 @@ class Predictor:
             self.processor = load_processor(self.kind, str(folder))
         elif self.kind != "tensors":
             self.tokenizer = import_module("transformers").AutoTokenizer.from_pretrained(folder)
+
+    def move_graph(self, device: str) -> None:
+        """Move a traced model. `Module.to` would leave behind the tensors that its graph creates."""
+        self._graph = import_module("torch.export.passes").move_to_device_pass(self._graph, device)
+        self.model, self.device = self._graph.module(), device
 
     def get_raw_model(self) -> Any:
         return self.model if self.takes_only_arrays else self
@@ -477,14 +495,16 @@ class Predictor:
         Returns:
             A list of strings for a text model, with `params` passed to `generate`. Otherwise a data frame with
             `prediction` and, for a classifier, `confidence` and `probabilities`. A table model in MLflow also takes
-            the module's input as an array, and then returns the module's output. An ensemble of text classifiers
-            returns `label` and `score`, as its members do in MLflow.
+            its columns as an array, or the module's input as {"prepared": array}, and then returns an array of class
+            scores or values. An ensemble of text classifiers returns `label` and `score`, as its members do in MLflow.
 
         Raises:
             ValueError: A column is missing, or a cell is invalid.
         """
-        if self.kind == "table" and (array := self._read_array(model_input)) is not None:
-            return self._run_module(torch.from_numpy(array)).numpy()
+        if problem := self.interface.get("target_problem"):
+            raise ValueError(problem)
+        if self.kind == "table" and (arrays := self._read_arrays(model_input)) is not None:
+            return self._run_module(*arrays).numpy()
         results: list[Any] = []
         options = {**self.interface.get("generation", {}), **(params or {})}
         for number, row in enumerate(self._list_rows(model_input), 1):
@@ -498,46 +518,75 @@ class Predictor:
             return results
         if self.kind != "table":
             return self._name_outputs(torch.cat(results), self.model.config.problem_type)
-        inputs = run_steps(self.interface["transform"]["steps"], [*map(torch.stack, zip(*results, strict=True))])
+        inputs = self._transform([*map(torch.stack, zip(*results, strict=True))])
         return self._name_outputs(self._run_module(*inputs), "" if self.interface.get("classifies") else "regression")
 
+    def _transform(self, columns: Sequence[Tensor]) -> list[Tensor]:
+        return run_steps(self.interface["transform"]["steps"], columns)
+
     def _run_module(self, *inputs: Tensor) -> Tensor:
-        outputs: Tensor = self.model(*(tensor.to(self.device) for tensor in inputs))
-        return outputs.cpu()
+        """Return class scores, or values in the targets' own units."""
+        outputs: Tensor = self.model(*(tensor.to(self.device) for tensor in inputs)).cpu()
+        are_scores = self.interface.get("classifies") and prod(outputs.shape[1:]) > 1
+        return outputs if are_scores else restore_targets(self.interface.get("target_inverse"), outputs)
 
-    def _read_array(self, given: Any) -> Any:
-        """Return an array as the module's input, or None for raw columns.
-
-        As in MLflow's PyTorch flavor, a data frame is an array too, unless it has one of the model's columns.
-        """
-        takes_array = bool(self.interface["array_dtype"])
-        if hasattr(given, "columns"):
-            names = [name for name in given.columns if isinstance(name, str)]
-            is_named = self._has_own_column(names) if takes_array else bool(names)
-        elif isinstance(given, np.ndarray) and given.dtype != object:
-            is_named = False
-        else:
-            is_named = isinstance(given, Mapping) or not len(given) or isinstance(given[0], Mapping)
-        if is_named and (self.interface.get("prepared_by") or self.takes_only_arrays):
-            raise ValueError(f"{self.interface['warning']} Pass the result as an array.")
+    def _read_arrays(self, given: Any) -> list[Tensor] | None:
+        """Return the module's inputs for a request that holds an array, or None for one that names its columns."""
+        dtype, shape, own = self.interface["array_dtype"], self.interface["array_shape"], self._list_column_names()
+        is_frame = hasattr(given, "columns")
+        keys = [*given] if is_frame or isinstance(given, Mapping) else []
+        if dtype and own and keys == [PREPARED] and PREPARED not in own:
+            array = self._conform_array(given if is_frame else given[PREPARED], np.dtype(dtype), shape)
+            return [torch.from_numpy(array)]
+        is_named = self._names_columns(given)
+        if self.interface.get("prepared_by"):
+            raise ValueError(f"{self.interface['warning']} Pass the result as {{{PREPARED!r}: array}}.")
+        if self.takes_only_arrays:
+            if is_named:
+                raise ValueError(f"{self.interface['warning']} Pass the result as an array.")
+            return [torch.from_numpy(self._conform_array(given, np.dtype(dtype), shape))]
         if is_named:
             return None
-        if not takes_array:
+        if not dtype:
             raise ValueError(f"the input has no column names; pass a table with the columns {self.columns}")
-        return self._conform_array(given)
+        if len(own) == 1 and len(shape) > 1 and not is_frame and _is_one_cell(next(iter(given), None)):
+            return None  # the values of the only column
+        if len(self.columns) == len(self.interface["transform"]["steps"]) == 1:  # no operations: any length may fit
+            return [torch.from_numpy(self._conform_array(given, np.dtype(dtype), shape))]
+        return self._transform(self._split_array(given))
+
+    def _names_columns(self, given: Any) -> bool:
+        """Return False for an array, also in a data frame whose columns are numbered or whose cells are its rows."""
+        if isinstance(given, np.ndarray) and given.dtype != object:
+            return False
+        if not hasattr(given, "columns"):
+            return isinstance(given, Mapping) or not len(given) or isinstance(given[0], Mapping)
+        if self.takes_only_arrays:  # as in MLflow's PyTorch flavor
+            return False
+        names = [str(name) for name in given.columns]
+        if {name.partition(".")[0] for name in names} & {name.partition(".")[0] for name in self._list_column_names()}:
+            return True
+        has_array_cells = len(names) == 1 and len(given) > 0 and not _is_one_cell(given.iloc[0, 0])
+        return not has_array_cells and names != [str(number) for number in range(len(names))]
 
     def _list_column_names(self) -> list[str]:
         return [name for entry in self.columns for name in ([entry] if isinstance(entry, str) else entry)]
 
-    def _has_own_column(self, names: Sequence[str]) -> bool:
-        """Return whether a name is one of the model's columns, or differs from one only in case or spaces."""
-        own = {name.partition(".")[0].strip().lower() for name in self._list_column_names()}
-        return any(name.partition(".")[0].strip().lower() in own for name in names)
+    def _split_array(self, given: Any) -> list[Tensor]:
+        """Return a batch of each entry of `columns`, from an array of their raw values."""
+        forms = self.interface["forms"]
+        array = self._conform_array(given, *describe_raw_array(forms))
+        ends = np.cumsum([prod(shape) for _, shape in forms])
+        parts, columns = np.split(array.reshape(len(array), ends[-1]), ends[:-1], axis=1), []
+        for entry, part, form in zip(self.columns, parts, forms, strict=True):
+            dtype, shape = describe_raw_array([form])
+            if dtype.kind != "f" and (part.astype(dtype) != part).any():
+                raise ValueError(f"the array's values for {entry!r} must be {dtype} numbers")
+            columns.append(torch.from_numpy(part.astype(dtype).reshape(len(part), *shape[1:])))
+        return columns
 
-    def _conform_array(self, given: Any) -> Any:
-        """Return the input with the module's dtype, or None if it lists the raw values of the only column."""
-        dtype = np.dtype(self.interface["array_dtype"])
-        shape = self.interface["array_shape"]
+    def _conform_array(self, given: Any, dtype: np.dtype[Any], shape: Sequence[int]) -> Any:
+        """Return the input as an array of this dtype and shape, in which -1 is any size."""
         table = f"a table with the columns {self.columns}, or " if self.columns else ""
         expected = f"pass {table}an array of {dtype} with the shape {shape}"
         is_frame = hasattr(given, "columns")
@@ -548,12 +597,9 @@ class Predictor:
             raise ValueError(f"the input's rows have different lengths; {expected}") from None
         if is_frame and array.dtype == object and all(column.kind in "biuf" for column in given.dtypes):
             array = given.to_numpy(float, na_value=np.nan)  # of mixed or nullable types
-        has_flat_rows = has_array_cells or (is_frame and self.takes_only_arrays)
-        if has_flat_rows and -1 not in shape[1:] and array.size == len(array) * np.prod(shape[1:]):
+        has_flat_rows = is_frame or (array.ndim == 2 and not self.takes_only_arrays)
+        if has_flat_rows and -1 not in shape[1:] and array.size == len(array) * prod(shape[1:]):
             array = array.reshape(len(array), *shape[1:])
-        is_only_column = not is_frame and len(self._list_column_names()) == 1 and not self.interface.get("prepared_by")
-        if is_only_column and array.ndim == 1 and len(shape) > 1:
-            return None
         if array.ndim != len(shape) or any(size not in (-1, own) for size, own in zip(shape, array.shape, strict=True)):
             raise ValueError(f"the input has the shape {list(array.shape)} and no known column; {expected}")
         if array.dtype.kind not in "biuf" or (dtype.kind != "f" and (array.astype(dtype) != array).any()):
@@ -659,7 +705,8 @@ class Predictor:
         if problem == "regression" or outputs.dim() != 2 or outputs.shape[1] == 1:
             return frame({"prediction": (outputs[:, 0] if outputs.shape[1:] == (1,) else outputs).tolist()})
         names = self.interface.get("classes", ())
-        names = names if len(names) == outputs.shape[1] else range(outputs.shape[1])
+        if len(names) != outputs.shape[1]:
+            names = restore_targets(self.interface.get("target_inverse"), torch.arange(outputs.shape[1])).tolist()
         if problem == MULTI_LABEL:
             chosen = [[names[index] for index in row.nonzero()[:, 0].tolist()] for row in outputs > 0]
             return frame({"prediction": chosen, "probabilities": outputs.float().sigmoid().tolist()})
@@ -718,7 +765,6 @@ def _load_pyfunc(folder: str, model_config: Mapping[str, Any] | None = None) -> 
     device = (model_config or {}).get("device")
     if predictor.takes_only_arrays and not device:  # as in MLflow's PyTorch flavor
         device = os.environ.get("MLFLOW_DEFAULT_PREDICTION_DEVICE") or ("cuda" if torch.cuda.is_available() else None)
-    if device:
-        predictor.model.to(device)
-        predictor.device = device
+    if device and predictor.kind == "table":
+        predictor.move_graph(device)
     return predictor

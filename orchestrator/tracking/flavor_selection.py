@@ -20,12 +20,15 @@ from ripieno.orchestrator.runtime.workers.model_loading import load_trained_mode
 from ripieno.orchestrator.tracking.pytorch_flavor import export_traced
 from ripieno.orchestrator.tracking.transformers_flavor import export_classifier, export_text_model, is_text_model
 from ripieno.trainers import Context, Split, Task
+from ripieno.trainers.merging.io.peft_base_checkpoint import measure_base
 from ripieno.trainers.tasks.example_model_inputs import Call, load_call, record_call
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.tasks.huggingface_export import is_adapter, is_pretrained_ensemble
 from ripieno.trainers.tasks.recorded_outputs import check_outputs
+from ripieno.trainers.weights.model_description import read_description
 
 EXPORT_COPIES = 3  # the model, its serialized form, and the copy that is loaded to check it
+BASE_COPIES = 2  # an adapter's base is not serialized in memory
 PROBES = 8  # batches that are searched for other input shapes
 
 
@@ -35,11 +38,12 @@ def write_flavor(files: ModelFiles, paths: Sequence[str], folder: Path, logged: 
     The text model of a HuggingFaceTask, or one with an adapter, gets the transformers flavor. Other models are traced;
     a text model that cannot be traced gets the transformers flavor too. The metadata has the classes and columns.
     """
-    if (needed_bytes := EXPORT_COPIES * files.weights.stat().st_size) > measure_machine().memory_bytes:
-        raise MemoryError(
-            f"exporting the model needs {needed_bytes / 1e9:,.1f} GB, which is more than this host's memory"
-        )
+    base = read_description(files.weights).base
+    base_bytes = measure_base(base) if base else 0
+    _require_memory(files.weights.stat().st_size, base_bytes)
     task, model = load_trained_model(files.task, files.arguments, files.weights, paths, for_export=True)
+    if not base:  # a compressed file is smaller than its model
+        _require_memory(sum(parameter.nbytes for parameter in model.parameters()), 0)
     is_final = files.weights == RunFolder(files.example.parent).model  # a search's other trials share its example
     unchecked = check_outputs(model, files.example) if is_final else ""
     interface, is_text = task._trained, is_text_model(task, model)
@@ -64,6 +68,14 @@ def write_flavor(files: ModelFiles, paths: Sequence[str], folder: Path, logged: 
     known["outputs_not_checked"] = unchecked
     mlmodel.metadata = (mlmodel.metadata or {}) | {name: value for name, value in known.items() if value}
     mlmodel.save(str(folder / "MLmodel"))
+
+
+def _require_memory(own_bytes: int, base_bytes: int) -> None:
+    """Raise MemoryError if this host cannot export a model whose file refers to a base checkpoint of that size."""
+    if (needed_bytes := EXPORT_COPIES * own_bytes + BASE_COPIES * base_bytes) > measure_machine().memory_bytes:
+        raise MemoryError(
+            f"exporting the model needs {needed_bytes / 1e9:,.1f} GB, which is more than this host's memory"
+        )
 
 
 def _collect_calls(task: Task, model: nn.Module, example: Call) -> list[Call]:

@@ -321,7 +321,11 @@ class Writer:
         from ripieno.orchestrator.tracking.model_registration import register
         from ripieno.trainers.weights.model_description import read_description
 
-        warning = read_description(model.weights).interface.input_warning
+        interface = read_description(model.weights).interface
+        if interface.target_problem:  # the run had no dry run
+            self._remarks.append(f"{interface.target_problem}.")
+            return
+        warning = interface.input_warning
         with (folder / LOG).open("ab") as lock:  # a second `track sync` would add a second version
             fcntl.flock(lock, fcntl.LOCK_EX)
             self._model_uri = register(run, self._registry, name, run_name, warning)

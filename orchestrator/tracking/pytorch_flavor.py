@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from ripieno.orchestrator.tracking.unity_catalog_rules import ARRAY_SCHEMA
 from ripieno.trainers.model_interface import ModelInterface, flatten_names
-from ripieno.trainers.standalone_predictor import GRAPH_FILE
+from ripieno.trainers.standalone_predictor import GRAPH_FILE, PREPARED, describe_raw_array
 from ripieno.trainers.tasks.example_model_inputs import Call
 from ripieno.trainers.weights.exported_model import PREDICTOR, copy_predictor, find_dynamic, save_interface, save_traced
 
@@ -72,20 +72,29 @@ def export_traced(
             save_interface(interface, folder / DATA)
         mlmodel.signature = make_column_signature(interface, named=not takes_array)
         add_predictor(mlmodel, folder, DATA, {"device": None})
-    elif takes_array and converts_floats and (spec := inputs.inputs[0]).type.kind == "f":
-        save_interface(ModelInterface(kind="table"), folder / DATA, spec.type.name, spec.shape)
-        mlmodel.signature = ModelSignature(None, mlmodel.signature.outputs)
-        mlmodel.flavors[FLAVOR][ARRAY_SCHEMA] = inputs.to_json()
-        add_predictor(mlmodel, folder, DATA, {"device": None})
     elif takes_array:
-        mlflow.pyfunc.add_to_model(
-            mlmodel, "mlflow.pytorch", data=DATA, conda_env=CONDA, python_env=VIRTUALENV, model_config={"device": None}
-        )
+        spec = inputs.inputs[0]
+        save_interface(ModelInterface(kind="table"), folder / DATA, spec.type.name, spec.shape)
+        if converts_floats and spec.type.kind == "f":
+            mlmodel.signature = ModelSignature(None, mlmodel.signature.outputs)
+            mlmodel.flavors[FLAVOR][ARRAY_SCHEMA] = inputs.to_json()
+        add_predictor(mlmodel, folder, DATA, {"device": None})
     if takes_array and argument is not None:
-        (folder / EXAMPLE).write_text(json.dumps(argument.tolist()))
-        (folder / SERVED).write_text(json.dumps({"inputs": argument.tolist()}))
+        request = _make_request(argument, interface)
+        (folder / EXAMPLE).write_text(json.dumps(request))
+        (folder / SERVED).write_text(json.dumps({"inputs": request}))
         mlmodel.saved_input_example_info = {"artifact_path": EXAMPLE, "serving_input_path": SERVED, "type": "ndarray"}
     mlmodel.save(str(folder / "MLmodel"))
+
+
+def _make_request(argument: Tensor, interface: ModelInterface | None) -> Any:
+    """Return an example of a request. A table's is made up, because the recorded argument is already transformed."""
+    if interface is None or interface.kind != "table":
+        return argument.tolist()
+    if interface.prepared_by:
+        return {PREPARED: argument.tolist()}
+    dtype, shape = describe_raw_array(interface.forms)
+    return numpy.ones([len(argument), *shape[1:]], dtype).tolist()
 
 
 def add_predictor(mlmodel: Model, folder: Path, data: str, model_config: dict[str, Any] | None = None) -> None:

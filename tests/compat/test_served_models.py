@@ -1,7 +1,7 @@
 """A table model in MLflow answers the requests of clients that were written for 5b17cb43.
 
-That release logged such a model with MLflow's own PyTorch loader: an array was the module's input, and the answer was
-the module's output.
+That release logged such a model with MLflow's own PyTorch loader: it took an array, and answered with the module's
+output. An array now holds raw values, as named columns do.
 """
 
 from contextlib import chdir
@@ -27,7 +27,8 @@ from tests.support.model_routes import STILL, invoke, load_logged, run
 pytestmark = pytest.mark.slow
 
 ROWS = pd.DataFrame({"width": [1.5, 3.5, 2.5, 6.5], "height": [2.5, 1.5, 5.5, 2.5], "depth": [0.5, 4.5, 1.5, 2.5]})
-ARRAY = np.array([[0.1, -0.2, 0.3], [1, 2, 3]], np.float32)
+ARRAY = np.array([[0.1, 0.2, 0.3], [1, 2, 3]], np.float32)
+PREPARED = torch.from_numpy(ARRAY).log() - 1
 
 
 class Boxes(ripieno.Task):
@@ -50,14 +51,14 @@ def models(tmp_path_factory):
 
 @pytest.mark.parametrize(
     "given",
-    [ARRAY, pd.DataFrame(ARRAY), pd.DataFrame(ARRAY, columns=["f0", "f1", "f2"]), pd.DataFrame({"x": list(ARRAY)})],
-    ids=["array", "frame", "frame with other names", "column of arrays"],
+    [ARRAY, pd.DataFrame(ARRAY), pd.DataFrame({"x": list(ARRAY)}), {"prepared": PREPARED.numpy()}],
+    ids=["array", "frame", "column of arrays", "prepared"],
 )
-def test_an_array_is_the_modules_input(models, given):
+def test_an_array_gives_the_modules_output(models, given):
     module, served, _ = models
     answer = served.predict(given)
     assert (type(answer), answer.dtype) == (np.ndarray, np.float32)
-    np.testing.assert_allclose(answer, module(torch.from_numpy(ARRAY)), atol=1e-6)
+    np.testing.assert_allclose(answer, module(PREPARED), atol=1e-6)
 
 
 @pytest.mark.parametrize(
@@ -66,7 +67,8 @@ def test_an_array_is_the_modules_input(models, given):
         ({"inputs": ARRAY.tolist()}, "application/json"),
         ({"instances": ARRAY.tolist()}, "application/json"),
         ({"dataframe_split": {"data": ARRAY.tolist()}}, "application/json"),
-        ({"dataframe_split": {"columns": ["f0", "f1", "f2"], "data": ARRAY.tolist()}}, "application/json"),
+        ({"inputs": {"prepared": PREPARED.tolist()}}, "application/json"),
+        ({"dataframe_records": [{"prepared": row} for row in PREPARED.tolist()]}, "application/json"),
         ({"dataframe_records": ARRAY.tolist()}, "application/json"),
         (pd.DataFrame(ARRAY).to_csv(index=False), "text/csv"),
     ],
@@ -75,7 +77,7 @@ def test_an_array_is_the_modules_input(models, given):
 def test_the_server_takes_an_array_in_every_request_format(models, body, content_type):
     module, served, _ = models
     answer = invoke(served, body, content_type)["predictions"]
-    np.testing.assert_allclose(answer, module(torch.from_numpy(ARRAY)), atol=1e-6)
+    np.testing.assert_allclose(answer, module(PREPARED), atol=1e-6)
 
 
 def test_the_example_the_device_and_the_raw_model_can_be_used(models):
@@ -109,6 +111,7 @@ def test_named_columns_are_raw_values(models):
         (ARRAY[:, :2], r"shape \[2, 2\].*width.*\[-1, 3\]"),
         (np.array([["a", "b", "c"]]), "float32"),
         (ROWS.rename(columns=str.title), "'width' is missing"),
+        (pd.DataFrame(ARRAY, columns=["f0", "f1", "f2"]), "'width' is missing"),
     ],
 )
 def test_an_input_of_neither_form_is_refused_with_its_cause(models, given, cause):

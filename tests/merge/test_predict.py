@@ -249,7 +249,7 @@ def test_a_compressed_model_predicts_what_was_reported(tmp_path):
 
 @pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("make_batch", [lambda x: (x, None), lambda x: [x], lambda x: x])
-def test_unlabeled_inputs_are_never_silently_left_untransformed(make_batch, size, caplog):
+def test_unlabeled_inputs_are_never_silently_left_untransformed(make_batch, size):
     class Scaled(Digits):
         def metrics(self, model, batch):
             images, labels = batch
@@ -259,18 +259,12 @@ def test_unlabeled_inputs_are_never_silently_left_untransformed(make_batch, size
         def metrics(self, model, batch):
             return Scaled.metrics(self, model, (batch[0], batch[1].long()))
 
-    def loss(self, model, batch):
-        return Scaled.metrics(self, model, batch)["loss"]
-
     model, images = Digits().model(), Digits().data(Split.TEST).tensors[0][:size]
     batch = make_batch(images)
     torch.testing.assert_close(Scaled().predict(model, batch)["probabilities"], model(images * 3).softmax(1))
     with pytest.raises(CallUnknown, match=r"Task\.predict"):
         LabelsFirst().predict(model, batch)
-    Digits().predict(model, batch)
-    assert not caplog.records
-    type(f"InLoss{type(batch).__name__}{size}", (Digits,), {"loss": loss})().predict(model, batch)
-    assert "Task.predict" in caplog.text
+    torch.testing.assert_close(Digits().predict(model, batch)["probabilities"], model(images).softmax(1))
 
 
 QUICK = {**TRAIN, "epochs": 0.1}

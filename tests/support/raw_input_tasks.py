@@ -105,6 +105,11 @@ class ScaledInLoss(Unscaled):
         return nn.functional.cross_entropy(model(batch[0] / 100), batch[1])
 
 
+class ScaledInMetrics(ScaledInLoss):
+    def metrics(self, model, batch):
+        return {"loss": self.loss(model, batch)}
+
+
 class _Joined(nn.Linear):
     def forward(self, morning, evening):
         return super().forward(torch.stack([morning, evening], dim=1).float() / 500)

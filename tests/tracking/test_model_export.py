@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,7 +14,9 @@ from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.replay.model_export import NotExported, export
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.tracking import flavor_selection
 from tests.support.digits_runs import digits_spec, open_inline_pool
+from tests.support.model_routes import write_logged
 
 pytestmark = pytest.mark.integration
 
@@ -53,6 +56,11 @@ def test_adapters_are_federated_open_on_their_base_and_are_merged(
         assert not torch.equal(
             opened.get_base_model()(text).logits, AutoModelForCausalLM.from_pretrained(base)(text).logits
         )
+    with monkeypatch.context() as patch:  # enough memory for the adapter, but not for its base
+        machine = SimpleNamespace(memory_bytes=4 * outcome.model_file.stat().st_size)
+        patch.setattr(flavor_selection, "measure_machine", lambda: machine)
+        with pytest.raises(MemoryError):
+            write_logged(outcome)
     spec["federate"]["local"]["batch_size"] = 4
     assert start(Spec.model_validate(spec), open_pool=open_inline_pool, name="other").outcome == "done"
     del spec["federate"]

@@ -202,16 +202,18 @@ def test_a_model_without_a_description_still_loads():
     assert_reported(trained, predict("Table", "bare.safetensors", files="test.csv").prediction)
 
 
-@pytest.mark.parametrize(("task", "method"), [("ScaledByNumpy", "data"), ("ScaledInLoss", "loss")])
+@pytest.mark.parametrize(("task", "method"), [("ScaledByNumpy", "data"), ("ScaledInMetrics", "metrics")])
 def test_a_served_model_refuses_raw_rows_if_its_preprocessing_cannot_travel(task, method):
     from mlflow import MlflowException
 
     trained = run(task, train=STILL)
     served = load_logged(trained)
-    with pytest.raises(MlflowException, match=f"{task}.{method}"):
-        invoke(served, make_request("table"))
+    for raw in (make_request("table"), {"inputs": [[1, 1]]}):
+        with pytest.raises(MlflowException, match=f"{task}.{method}"):
+            invoke(served, raw)
+    assert served.predict(served.input_example).shape == (2, 3)
     expected = ripieno.load(trained.run)(torch.ones(1, 2)).detach()
-    np.testing.assert_allclose(invoke(served, {"inputs": [[1, 1]]})["predictions"], expected, atol=1e-6)
+    np.testing.assert_allclose(invoke(served, {"inputs": {"prepared": [[1, 1]]}})["predictions"], expected, atol=1e-6)
     with pytest.raises(NotExported, match=f"{task}.{method}"):
         export(trained.run, Path("runs"), Path("exported"))
 
@@ -225,7 +227,7 @@ def test_a_transform_that_was_not_saved_must_be_unchanged():
         predict("ScaledByNumpy", trained, files="test.csv")
 
 
-def test_named_columns_are_raw_values_and_arrays_are_the_modules_input():
+def test_named_columns_and_arrays_are_raw_values():
     from mlflow import MlflowException
 
     rows = pd.read_csv("test.csv")
@@ -238,10 +240,12 @@ def test_named_columns_are_raw_values_and_arrays_are_the_modules_input():
         for bad in (rows.drop(columns="evening"), rows.assign(evening=None), rows.assign(evening="many")):
             with pytest.raises(MlflowException, match="evening"):
                 served.predict(bad)
-        if task == "Unscaled":
-            assert_reported(trained, [CLASSES[index] for index in served.predict(array).argmax(1)])
+        with pytest.raises(MlflowException, match="morning"):
+            served.predict(pd.DataFrame(array, columns=["am", "pm"]))
+        scores = torch.from_numpy(served.predict(array))
+        assert_reported(trained, [CLASSES[index] for index in scores.argmax(1)], scores.double().softmax(1).numpy())
         expected = ripieno.load(trained.run)(torch.tensor(array)).detach()
-        np.testing.assert_allclose(served.predict(array), expected, atol=1e-6)
+        np.testing.assert_allclose(served.predict({"prepared": array}), expected, atol=1e-6)
 
 
 def test_texts_that_data_prepares_are_named_at_registration_and_refused_as_files():

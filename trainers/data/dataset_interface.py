@@ -14,9 +14,9 @@ from torch.utils.data import Subset
 
 from ripieno.trainers.data.arrow.column_readers import VariableLengthColumn
 from ripieno.trainers.data.arrow.dataset import ArrowData
-from ripieno.trainers.data.arrow.transform_recording import record_transform
+from ripieno.trainers.data.arrow.transform_recording import probe_targets, record_transform
 from ripieno.trainers.errors import DataInvalid
-from ripieno.trainers.model_interface import ModelInterface, Transform, find_differences, flatten_names, to_plain
+from ripieno.trainers.model_interface import TARGET_TRANSFORM, ModelInterface, find_differences, flatten_names, to_plain
 from ripieno.trainers.standalone_predictor import run_steps
 from ripieno.trainers.tabular_files.column_types import select_schema
 from ripieno.trainers.tasks.default_prediction_columns import Targets
@@ -24,10 +24,23 @@ from ripieno.trainers.tasks.metrics import INTEGER_DTYPES
 from ripieno.trainers.tasks.task_base_class import Task
 
 
-def describe_dataset(data: Any) -> ModelInterface:
-    """Return a dataset's class names and, for an `ArrowData`, its columns and preprocessing."""
+def unwrap_subsets(data: Any) -> Any:
+    """Return the dataset inside any number of `Subset`s."""
     while type(data) is Subset:
         data = data.dataset
+    return data
+
+
+def read_raw_targets(data: Any, indices: Tensor) -> Tensor | None:
+    """Return these samples' untransformed numeric targets, if the dataset is an `ArrowData` that has them."""
+    while type(data) is Subset:
+        data, indices = data.dataset, torch.tensor([int(data.indices[index]) for index in indices.tolist()])
+    return data._gather_targets(indices) if type(data) is ArrowData else None
+
+
+def describe_dataset(data: Any) -> ModelInterface:
+    """Return a dataset's class names and, for an `ArrowData`, its columns and preprocessing."""
+    data = unwrap_subsets(data)
     interface = ModelInterface(classes=[*map(to_plain, Targets.from_dataset(data).classes)])
     if type(data) is not ArrowData:
         return interface
@@ -36,24 +49,31 @@ def describe_dataset(data: Any) -> ModelInterface:
     fills = {name: to_plain(nulls[name]) for name in names if isinstance(nulls, Mapping) and name in nulls}
     transform, rows = record_transform(data), torch.zeros(2, dtype=torch.int64)
     interface = replace(interface, kind="table", columns=columns, fills=fills, transform=transform)
+    interface = replace(interface, target_probe=probe_targets(data))
     if transform is None or transform.steps is None:
         return replace(interface, prepared_by="data")
     forms = [
         ("image" if isinstance(reader, VariableLengthColumn) else str(x.numpy().dtype), list(x.shape[1:]))
         for reader, x in zip(data._columns[: len(columns)], data._gather(rows), strict=False)
     ]
-    target = (data.batch_of(rows) if data.transform else data._gather(rows))[-1]
-    classifies = isinstance(target, Tensor) and target.dtype in INTEGER_DTYPES and target.dim() == 1
     all_floats = all(
         map(pa.types.is_floating, select_schema({file.file: file.schema for file in data._sources}, names).types)
     )
-    return replace(interface, forms=forms, classifies=classifies, all_floats=all_floats)
+    return replace(interface, forms=forms, classifies=has_class_indices(data), all_floats=all_floats)
+
+
+def has_class_indices(data: ArrowData) -> bool:
+    """Return whether the targets are one integer per row, after the transform."""
+    rows = torch.zeros(2, dtype=torch.int64)
+    target = (data.batch_of(rows) if data.transform else data._gather(rows))[-1]
+    return isinstance(target, Tensor) and target.dtype in INTEGER_DTYPES and target.dim() == 1
 
 
 def conform_dataset(task: Task, data: Any) -> Any:
     """Return an `ArrowData` that has the classes, columns and preprocessing of `task._trained`, or else `data`.
 
-    Another task than the one that trained the model keeps its own preprocessing, and gets a warning.
+    Another task than the one that trained the model keeps its own preprocessing, and every task keeps its transform of
+    the targets. `predict` and sites refuse the differences that remain.
 
     Raises:
         DataInvalid: The model's transform is needed, but was not recorded.
@@ -66,13 +86,10 @@ def conform_dataset(task: Task, data: Any) -> Any:
         return data
     own = describe_dataset(data)
     found = {difference.subject: difference for difference in find_differences(trained, own)}
-    if trained.transform == Transform() and data.transform:
-        task._warn_once(
-            f"the transform in {name} cannot be compared with that of the training. Make sure that it is the same."
-        )
+    found.pop(TARGET_TRANSFORM, None)
     is_reordered = "input columns" in found and found["input columns"].is_reordering
     follows = is_reordered or trained.task == type(task).__name__
-    path, _, transform, cache, clients, classes, nulls, strings = data._arguments
+    path, _, transform, cache, clients, classes, nulls, strings, inverse = data._arguments
     columns: Any = data.columns
     if "classes" in found:
         values = dict(zip(flatten_names(own.classes), classes, strict=True))
@@ -86,11 +103,7 @@ def conform_dataset(task: Task, data: Any) -> Any:
                 fix = "The transform could not be saved with the model, so restore the data and code of the training"
                 raise DataInvalid(name, f"{changed.describe('the model', 'the dataset')}. {fix}")
             transform = _make_transform(trained, data)
-    for subject, difference in found.items():
-        used = "the model's" if follows or subject == "classes" else "the task's"
-        used += " for the inputs" * (subject == "transform")
-        task._warn_once(f"{difference.describe('the model', name)}. Using {used}.")
-    return ArrowData(path, columns, transform, cache, clients, classes, nulls, strings) if found else data
+    return ArrowData(path, columns, transform, cache, clients, classes, nulls, strings, inverse) if found else data
 
 
 def _make_transform(trained: ModelInterface, data: ArrowData) -> Any:

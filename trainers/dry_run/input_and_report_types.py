@@ -30,6 +30,7 @@ class DryRunPlan:
         federated: True if the training data belongs to clients.
         balances: True if the run uses `Task.sample_costs`.
         chosen_by: Metrics used for model selection.
+        registers: True if the run's model is registered in MLflow.
         trainer: Settings for multi-process training; None for one process.
     """
 
@@ -49,6 +50,7 @@ class DryRunPlan:
     chosen_by: frozenset[str] = frozenset()
     trainer: Mapping[str, Any] | None = None
     balances: bool = False
+    registers: bool = False
 
 
 class FindingTopic(StrEnum):

@@ -12,11 +12,12 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, TensorDataset, default_collate
 
+from ripieno.trainers.data.arrow.dataset import ArrowData
 from ripieno.trainers.data.batch_collation import load_samples
 from ripieno.trainers.data.class_agreement import ClassesDiffer
 from ripieno.trainers.data.class_labels import LABEL_ATTRIBUTES
 from ripieno.trainers.data.dataset_comparison import fingerprint_batch
-from ripieno.trainers.data.dataset_interface import describe_dataset
+from ripieno.trainers.data.dataset_interface import describe_dataset, unwrap_subsets
 from ripieno.trainers.data.sharded_dataset import Shards, count_random_access
 from ripieno.trainers.dry_run.errors import (
     USER_ERRORS,
@@ -26,9 +27,9 @@ from ripieno.trainers.dry_run.errors import (
     describe_user_error,
     report_user_errors,
 )
-from ripieno.trainers.dry_run.input_and_report_types import DryRunPlan
+from ripieno.trainers.dry_run.input_and_report_types import DryRunPlan, Metrics
 from ripieno.trainers.dry_run.state_dict_completeness import ModelPair
-from ripieno.trainers.errors import MetricsInvalid, NotVectorizable, PredictionsInvalid
+from ripieno.trainers.errors import DataInvalid, MetricsInvalid, NotVectorizable, PredictionsInvalid
 from ripieno.trainers.merging.ensembles.conformal_intervals import require_calibration_samples
 from ripieno.trainers.mixed_precision import autocast
 from ripieno.trainers.model_interface import find_differences
@@ -52,6 +53,7 @@ from ripieno.trainers.tasks.model_outputs import get_class_scores
 from ripieno.trainers.tasks.sample_costs import read_sample_costs
 from ripieno.trainers.tasks.sample_order import has_custom_order
 from ripieno.trainers.tasks.task_base_class import Task
+from ripieno.trainers.training.prediction_checks import require_plain_inputs, require_servable
 from ripieno.trainers.training.vmap_forward_backward import check_vmap
 from ripieno.trainers.training.worker_context import Context
 
@@ -246,7 +248,10 @@ def require_classes(context: Context, model: FlatModel, split: Split, indices: T
     if type(context.task).loss is not Task.loss or (labels := find_cheap_labels(context.dataset(split))) is None:
         return
     try:
-        inputs, _ = context.batch(split, indices)
+        inputs, targets = context.batch(split, indices)
+        is_table = type(unwrap_subsets(context.dataset(split))) is ArrowData  # its labels precede its transform
+        if context.task.quantiles or (is_table and targets.flatten().tolist() != labels[indices].flatten().tolist()):
+            return
         with context.randomness(), torch.no_grad():
             classes = get_class_scores(model.module.eval()(inputs)).shape[1]
     except USER_ERRORS:  # the loss or metrics check reports this error
@@ -289,6 +294,19 @@ def check_ensemble_predictions(context: Context, part: DryRunPlan, count: int) -
         # The task must accept the ensemble's plain tensor, also where a member returns an object with logits.
         samples = range(min(count, context.evaluation_batch))
         collect_metrics(ensemble, Split.VALIDATION, samples, context)
+
+
+def check_model_calls(context: Context, plan: DryRunPlan, model: FlatModel, metrics: Metrics) -> None:
+    """Check that the default metrics and the registered model call the model as the loss does."""
+    skipping = sorted({"accuracy", "coverage"} & {name for names in metrics.values() for name in names})
+    with report_user_errors("calling the model without its loss"):
+        try:
+            if skipping:
+                require_plain_inputs(context, model.module, f"the default metric {skipping[0]}")
+            if plan.registers:
+                require_servable(context, model.module)
+        except DataInvalid as error:
+            raise CheckFailed(str(error)) from error
 
 
 def check_classification(context: Context, part: DryRunPlan) -> None:

@@ -15,16 +15,21 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from ripieno.trainers.merging.io.peft_base_checkpoint import find_base_reference
+from ripieno.trainers.models.model_construction import build_model
+from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.operations.operation_interface import Json, Outputs
+from ripieno.trainers.rng_seeding import derive_seed, seed_shared_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.example_model_inputs import Call, CallUnknown, record_call, save_call
-from ripieno.trainers.tasks.recorded_outputs import RecordedOutputs, record_outputs
+from ripieno.trainers.tasks.recorded_outputs import OutputsDiffer, RecordedOutputs, compare_outputs, record_outputs
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, view_bytes
 from ripieno.trainers.training.task_interface import describe_task
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.compressed_model_file import COMPRESSED, CompressedModel
 from ripieno.trainers.weights.flat_parameter_layout import BUFFER, FROZEN, PARAMETERS
 from ripieno.trainers.weights.lazy_tensors import select_lazily
+from ripieno.trainers.weights.model_description import parse_description
+from ripieno.trainers.weights.model_file import load_tensors
 
 EXAMPLE_SAMPLES = 2  # samples in MLflow's input example; tracing with one would fix the batch dimension
 
@@ -99,33 +104,76 @@ def fill_template(template: Tensors, weights: Tensors) -> tuple[dict[str, Tensor
     return state, description["metadata"]
 
 
+class RecordExample(msgspec.Struct, frozen=True):
+    """Parameters of the "record_example" operation.
+
+    Attributes:
+        model, omit_base: As for "describe_model".
+        weights_sha256: The hash of the input "trained".
+        recorded: Outputs that these weights gave earlier, to be used instead of the present ones.
+    """
+
+    model: dict[str, Any]
+    omit_base: bool = False
+    weights_sha256: str = ""
+    recorded: RecordedOutputs | None = None
+
+
 def record_example(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
     """Output "example": the bytes of a file with the model's input for two samples, or with why it is unknown.
 
-    Given the input "trained", the file also has the outputs of the model with those weights.
+    Given the input "trained", the file also has the outputs of the model with those weights, and their `mismatch`.
     """
-    arguments = msgspec.convert(params["model"], dict[str, Any])
-    module = context.outline(arguments).module
+    request = msgspec.convert(params, RecordExample)
+    module = context.outline(request.model).module
     with TemporaryDirectory() as folder:
         file = Path(folder) / "example"
         try:
-            call = record_call(context.task, module, _get_example_batch(context))
-            save_call(call, file, _record_outputs(inputs.get("trained"), arguments, call, context).to_metadata())
+            with context.for_work(0).randomness():
+                call = record_call(context.task, module, _get_example_batch(context))
+            save_call(call, file, _record_outputs(inputs.get("trained"), request, call, context).to_metadata())
         except CallUnknown as unknown:
             save_call(unknown, file)
         return {"example": {"file": _to_tensor(file.read_bytes())}}, {}
 
 
-def _record_outputs(
-    weights: Tensors | None, arguments: Mapping[str, Any], call: Call, context: Context
-) -> RecordedOutputs:
+def _record_outputs(weights: Tensors | None, request: RecordExample, call: Call, context: Context) -> RecordedOutputs:
     if weights is None:
         return RecordedOutputs(problem="the run called the model only in workers of several processes")
-    model = context.model(arguments)
+    model = context.model(request.model)
     if COMPRESSED in weights:
-        weights = model.layout.flatten_state(CompressedModel(weights[COMPRESSED], "the model").decode_all())
-    model.load(weights)
-    return record_outputs(model.module, call, context.device)
+        model.load(model.layout.flatten_state(CompressedModel(weights[COMPRESSED], "the model").decode_all()))
+    else:
+        model.load(weights)
+    recorded = request.recorded or record_outputs(model.module, call, context.device)
+    checks = recorded.values and not model.has_base  # no process loads a large frozen base twice
+    mismatch = _find_mismatch(weights, request, call, recorded, context) if checks else ""
+    return replace(recorded, weights_sha256=request.weights_sha256, mismatch=mismatch)
+
+
+def _find_mismatch(
+    weights: Tensors, request: RecordExample, call: Call, recorded: RecordedOutputs, context: Context
+) -> str:
+    """Load the contents of the model file into a new model, as its users will. Return why that differs, or "".
+
+    Cost: Builds one model, and calls it once on the CPU.
+    """
+    params = {"model": request.model, "omit_base": request.omit_base, **describe_weights(weights)}
+    stored, metadata = fill_template(describe_model({}, params, context)[0]["template"], weights)
+    try:
+        with seed_shared_rngs(derive_seed(context.run_seed, "another drawing", 1), context.device):
+            model = build_model(context.task, strip_freeze_patterns(request.model))
+        load_tensors(model, stored, parse_description(metadata).base, Path("the model file"))
+        compare_outputs(model, call, recorded)
+    except (MemoryError, torch.OutOfMemoryError):  # no fault of the file; the export compares again
+        return ""
+    except OutputsDiffer as error:
+        return str(error)
+    except Exception as error:  # raised by user code
+        return (
+            f"a new model cannot load and use the file ({type(error).__name__}: {' '.join(str(error).split())[:300]})"
+        )
+    return ""
 
 
 def _get_example_batch(context: Context) -> Any:

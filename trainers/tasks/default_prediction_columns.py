@@ -20,6 +20,7 @@ from ripieno.trainers.standalone_predictor import (
     VALUES,
     choose_classes,
     compute_probabilities,
+    restore_targets,
 )
 from ripieno.trainers.tasks.metrics import INTEGER_DTYPES
 from ripieno.trainers.tasks.model_outputs import get_logits
@@ -34,6 +35,7 @@ class Targets(NamedTuple):
         outputs: The class names of the model's outputs, if its description has them.
         from_files: The samples come from `predict.files`.
         kind: What the model returns; see `find_output_kind`.
+        inverse: The steps that take outputs or class indices to the targets' own units, if they differ.
     """
 
     classes: Sequence[Any] = ()
@@ -41,6 +43,7 @@ class Targets(NamedTuple):
     outputs: Sequence[Any] = ()
     from_files: bool = False
     kind: str = ""
+    inverse: Sequence[Any] = ()
 
     @classmethod
     def from_dataset(cls, dataset: object) -> Targets:
@@ -76,6 +79,12 @@ def prediction_mode(task: Any, targets: Targets) -> Iterator[None]:
 
 def make_default_columns(outputs: Any, targets: Any, known: Targets, *, classifies: bool) -> dict[str, Any]:
     """Return the columns for a model's outputs. `classifies` decides if no targets show what the outputs are."""
+    if known.inverse and not isinstance(outputs, Tensor):
+        raise MetricsInvalid(
+            "The model",
+            f"a {type(outputs).__name__}, so the transform of the targets cannot be undone. Return one tensor, or "
+            "define Task.predict",
+        )
     if isinstance(outputs, Mapping):
         return {name: value for name, value in outputs.items() if isinstance(value, Tensor) and value.dim()}
     if isinstance(outputs, tuple):
@@ -87,6 +96,9 @@ def make_default_columns(outputs: Any, targets: Any, known: Targets, *, classifi
     if (example := known.placeholder if targets is None else targets) is not None:
         classifies = example.dtype in INTEGER_DTYPES and example.dim() == 1
     if classifies and outputs.dim() == 2 and outputs.shape[1] > 1:
+        if known.inverse:
+            names = restore_targets(known.inverse, torch.arange(outputs.shape[1])).tolist()
+            return make_class_columns(outputs, targets, names, known.kind)
         if len(known.outputs) != outputs.shape[1] or [*map(str, known.outputs)] == [*map(str, known.classes)]:
             return make_class_columns(outputs, targets, known.classes, known.kind)
         if targets is not None and known.classes:
@@ -94,6 +106,8 @@ def make_default_columns(outputs: Any, targets: Any, known: Targets, *, classifi
             renumbered = {index: ids.get(str(name), -1) for index, name in enumerate(known.classes)}
             targets = torch.tensor([renumbered.get(index, -1) for index in targets.tolist()])
         return make_class_columns(outputs, targets, known.outputs, known.kind)
+    if known.inverse:
+        return make_value_columns(restore_targets(known.inverse, outputs), targets)
     columns = make_value_columns(outputs, targets)
     has_classes = known.kind in (LOGITS, LOG_PROBABILITIES, PROBABILITIES) and outputs.dim() == 2
     if known.kind == INDEPENDENT_LOGITS or (has_classes and outputs.shape[1] > 1):
@@ -104,14 +118,14 @@ def make_default_columns(outputs: Any, targets: Any, known: Targets, *, classifi
 
 def make_columns_with_logits(outputs: Any, targets: Any, known: Targets, *, classifies: bool) -> dict[str, Any]:
     """Return the default columns, plus the class columns of the outputs' `logits` whose names are still free."""
-    columns = make_default_columns(outputs, targets, known, classifies=classifies)
     logits = get_logits(outputs)
     if logits is outputs or not isinstance(logits, Tensor):
-        return columns
+        return make_default_columns(outputs, targets, known, classifies=classifies)
+    columns = make_default_columns(outputs, targets, known._replace(inverse=()), classifies=classifies)
     added = make_default_columns(logits, targets, known, classifies=classifies)
     if not isinstance(outputs, Mapping | tuple):  # any other object is no column
         return added
-    if "confidence" not in added:
+    if "confidence" not in added and not known.inverse:
         return columns
     return columns | {name: column for name, column in added.items() if name not in columns}
 

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import json
-import logging
+import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
@@ -17,6 +16,7 @@ from safetensors.torch import save, save_file
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
+from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.tensors.safetensors_encoding import same_bits
 
 Shape: TypeAlias = Any
@@ -101,26 +101,54 @@ def record_inference_call(task: ModelCaller, model: nn.Module, batch: Any) -> Ca
     parts = [batch] if isinstance(batch, Tensor) else batch
     if not isinstance(parts, tuple | list) or len(parts) > 2:
         return record_call(task, model, batch)
-    custom = task._has_custom_metrics
+    if not task._has_custom_metrics:  # the default metrics pass the inputs unchanged, because a loss may augment them
+        return Call((parts[0],), {})
     # A lone input may be the task's own format, or a pair without its targets.
     for attempt in [batch] if len(parts) == 2 else [batch, [parts[0], None]]:
         copy = tree_map_only(Tensor, Tensor.clone, attempt)  # the task may transform it in place
-        calls, problem = _record_calls(task.metrics if custom else task.loss, model, copy, first_only=not custom)
-        if not problem and (custom or attempt is not batch or len(parts) == 2):
+        calls, problem = _record_calls(task.metrics, model, copy)
+        if not problem:
             break
-    inputs = copy if isinstance(copy, Tensor) else copy[0]
-    call = _select_call(calls, inputs)
-    if not custom:  # the default metrics pass the inputs unchanged, because a loss may augment them
-        if isinstance(inputs, Tensor) and not any(tensor is inputs for _, tensor in call.tensors()):
-            _warn_of_skipped_transform(type(task).__name__)
-        return Call((parts[0],), {})
     if problem and not calls:
         raise CallUnknown(
             "Ripieno finds the model's inputs by running Task.metrics, which fails before it calls the "
             f"model{problem}. If the data has no labels, make Task.metrics call the model before it uses the targets, "
             "or define Task.predict"
         )
-    return call
+    return _select_call(calls, copy if isinstance(copy, Tensor) else copy[0])
+
+
+def transforms_inputs_in_loss(task: ModelCaller, model: nn.Module, batch: Any) -> bool:
+    """Return whether `Task.loss`, in eval mode, calls the model only with other values than the batch's inputs.
+
+    A loss that first draws random numbers augments its inputs instead.
+    """
+    parts = [batch] if isinstance(batch, Tensor) else batch
+    if not isinstance(parts, tuple | list) or not 0 < len(parts) <= 2 or not isinstance(inputs := parts[0], Tensor):
+        return False
+
+    def record(*, first_only: bool) -> list[Call]:
+        return _record_calls(task.loss, model, tree_map_only(Tensor, Tensor.clone, batch), first_only=first_only)[0]
+
+    def has_inputs(call: Call) -> bool:
+        alike = (tensor for _, tensor in call.tensors() if tensor.numel() == inputs.numel())
+        return any(torch.allclose(x.flatten().to(inputs), inputs.flatten(), 1e-6, 0, equal_nan=True) for x in alike)
+
+    def draw() -> tuple[float, ...]:
+        return (
+            random.random(),
+            numpy.random.random(),
+            float(torch.rand(())),
+            float(torch.rand((), device=inputs.device)),
+        )
+
+    with seed_rngs(0, inputs.device):
+        untouched = draw()
+    with seed_rngs(0, inputs.device):
+        calls = record(first_only=True)
+        if not calls or has_inputs(calls[0]) or draw() != untouched:
+            return False
+        return not any(map(has_inputs, record(first_only=False)))
 
 
 def passes_inputs_unchanged(task: ModelCaller, model: nn.Module, batch: Sequence[Any]) -> bool:
@@ -135,15 +163,6 @@ def passes_inputs_unchanged(task: ModelCaller, model: nn.Module, batch: Sequence
 def _select_call(calls: Sequence[Call], inputs: Any) -> Call:
     unchanged = [call for call in calls if call.args and call.args[0] is inputs]
     return (unchanged or calls or [Call((inputs,), {})])[0]
-
-
-@cache  # once per process
-def _warn_of_skipped_transform(task: str) -> None:
-    logging.getLogger("ripieno").warning(
-        "%s.loss transforms the model's inputs, but prediction skips that transform. Unless it is only for training, "
-        "define Task.predict.",
-        task,
-    )
 
 
 class _Recorded(BaseException):

@@ -13,7 +13,7 @@ import torch
 from msgspec.structs import replace
 
 from ripieno.trainers.errors import DataInvalid
-from ripieno.trainers.model_interface import ModelInterface, find_differences, select_processor_settings
+from ripieno.trainers.model_interface import Difference, ModelInterface, find_differences, select_processor_settings
 from ripieno.trainers.tasks.huggingface_rows import MEDIA_INPUTS, find_inputs, read_row
 
 if TYPE_CHECKING:
@@ -67,21 +67,26 @@ def restore_preprocessing(task: HuggingFaceTask, trained: ModelInterface) -> Non
     """Give the task a trained model's chat template and processor settings. Raises DataInvalid for other tokens."""
     if not (trained.kind and (trained.tokenizer or trained.processor)) or (trained.processor and not task._media_kind):
         return
-    name = type(task).__name__
     for difference in find_differences(trained, _describe_preprocessing(task, trained.kind)):
-        if difference.subject == "tokenizer" and [*difference.first] != ["test sentence"]:
-            raise DataInvalid(
-                name, f"{difference.describe('the model', 'the task')}. Restore the tokenizer of the training"
-            )
-        used = "task's" if difference.subject == "tokenizer" else "model's"  # `Task.model` may yet adjust it
-        task._warn_once(f"{difference.describe('the model', name)}. Using the {used}.")
+        if difference.subject == "tokenizer" and [*difference.first] != ["test sentence"]:  # `Task.model` may adjust it
+            raise _refuse_tokenizer(task, difference)
         if difference.subject == "processor":
             task.processor = type(task.processor).from_dict(
                 json.loads(task.processor.to_json_string()) | trained.processor
             )
-    if trained.tokenizer and trained.max_length != task.max_length:
-        task._warn_once(
-            f"the model has max_length {trained.max_length}, but {name} has {task.max_length}. Using the task's."
-        )
     if trained.chat_template:
         task.tokenizer.chat_template = trained.chat_template
+
+
+def require_same_tokens(task: HuggingFaceTask, trained: ModelInterface) -> None:
+    """Raise DataInvalid if the task, having built its model, splits text into other tokens than the training did."""
+    for difference in (
+        find_differences(trained, _describe_preprocessing(task, trained.kind)) if trained.tokenizer else ()
+    ):
+        if difference.subject == "tokenizer":
+            raise _refuse_tokenizer(task, difference)
+
+
+def _refuse_tokenizer(task: HuggingFaceTask, difference: Difference) -> DataInvalid:
+    problem = difference.describe("the model", "the task")
+    return DataInvalid(type(task).__name__, f"{problem}. Restore the tokenizer of the training")

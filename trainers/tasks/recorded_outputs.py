@@ -31,11 +31,18 @@ CPU = torch.device("cpu")
 
 
 class RecordedOutputs(msgspec.Struct, frozen=True):
-    """Evenly spaced values of each output tensor, or the `problem` that kept them from being recorded."""
+    """Evenly spaced values of each output tensor, or the `problem` that kept them from being recorded.
+
+    Attributes:
+        weights_sha256: The hash of the weights that gave them.
+        mismatch: How a new model with the contents of the model file has failed to reproduce them, or "".
+    """
 
     values: Mapping[str, list[float]] = {}
     is_rough: bool = False
     problem: str = ""
+    weights_sha256: str = ""
+    mismatch: str = ""
 
     def to_metadata(self) -> dict[str, str]:
         return {OUTPUTS: msgspec.json.encode(self).decode()}
@@ -70,6 +77,12 @@ def read_outputs(example: Path) -> RecordedOutputs:
 
 
 def check_outputs(model: nn.Module, example: Path) -> str:
+    """Like `compare_outputs`, for the call and the outputs in an example file."""
+    recorded = read_outputs(example)
+    return compare_outputs(model, load_call(example), recorded) if recorded.values else recorded.problem
+
+
+def compare_outputs(model: nn.Module, call: Call, recorded: RecordedOutputs) -> str:
     """Compare the outputs of a model on the CPU with the recorded ones.
 
     Returns:
@@ -78,11 +91,8 @@ def check_outputs(model: nn.Module, example: Path) -> str:
     Raises:
         OutputsDiffer: They differ.
     """
-    recorded = read_outputs(example)
-    if not recorded.values:
-        return recorded.problem
     try:
-        actual = _sample_outputs(model, load_call(example), CPU, seed=0)
+        actual = _sample_outputs(model, call, CPU, seed=0)
     except Exception as error:
         if not recorded.is_rough:
             raise

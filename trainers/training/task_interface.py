@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
 
 import torch
 from msgspec.structs import replace
@@ -12,9 +14,11 @@ from ripieno._shared import behaviors
 from ripieno._shared.run_logging import mute_logging
 from ripieno.trainers.data.arrow.transform_recording import get_rng_states
 from ripieno.trainers.data.batch_collation import load_batch
-from ripieno.trainers.data.dataset_interface import describe_dataset
+from ripieno.trainers.data.dataset_comparison import fingerprint_dataset
+from ripieno.trainers.data.dataset_interface import describe_dataset, has_class_indices, unwrap_subsets
 from ripieno.trainers.data.raw_text_check import are_texts_unchanged
-from ripieno.trainers.model_interface import ModelInterface, flatten_names, list_label_names
+from ripieno.trainers.errors import DataInvalid
+from ripieno.trainers.model_interface import ModelInterface, Transform, flatten_names, list_label_names
 from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.example_model_inputs import passes_inputs_unchanged
@@ -22,6 +26,7 @@ from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.tasks.huggingface_interface import describe_rows
 from ripieno.trainers.tasks.model_outputs import get_config
 from ripieno.trainers.tasks.output_kinds import find_output_kind
+from ripieno.trainers.training.target_units import find_target_inverse
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.model_description import ModelDescription
 
@@ -38,6 +43,10 @@ def describe_task(context: Context, module: nn.Module | None) -> ModelDescriptio
     interface = describe_interface(context, module)
     if module is not None and (kind := _describe_outputs(context, module)):
         interface = replace(interface, task=type(task).__name__, outputs=kind)
+    if interface.kind == "table" and behaviors.restores_target_units(task._compute.behavior):
+        inverse, problem = describe_targets(context, module)
+        interface = replace(interface, describes_targets=True, target_inverse=inverse, target_problem=problem)
+        interface = replace(interface, classifies=interface.classifies and not task.quantiles)
     return ModelDescription(labels=labels, interface=interface)
 
 
@@ -51,13 +60,32 @@ def _describe_outputs(context: Context, module: nn.Module) -> str:
     parameters = sum(parameter.numel() for parameter in module.parameters())
     if task._compute.shards_weights or parameters > MAX_PROBED_PARAMETERS or (split := find_split(context)) is None:
         return ""
-    modes = {layer: layer.training for layer in module.modules()}
+    with suppress(Exception), _try_out(context, module):
+        batch = context.batch(split, torch.arange(min(context.samples(split), PROBED_SAMPLES)))
+        if isinstance(task._align_targets(module, batch), torch.Tensor):
+            return find_output_kind(task, module, batch, task._compute_outputs(module.eval(), batch))
+    return ""  # the model cannot be called for predictions
+
+
+def describe_targets(context: Context, module: nn.Module | None) -> tuple[list[Any], str]:
+    """Return the `target_inverse` and the `target_problem` of a model of this machine's data."""
+    if (split := find_split(context)) is None:
+        return [], ""
+    module = None if context.task._compute.shards_weights else module
     try:
-        with suppress(Exception), seed_rngs(context.run_seed, context.device), mute_logging(), torch.no_grad():
-            batch = context.batch(split, torch.arange(min(context.samples(split), PROBED_SAMPLES)))
-            if isinstance(task._align_targets(module, batch), torch.Tensor):
-                return find_output_kind(task, module, batch, task._compute_outputs(module.eval(), batch))
-        return ""  # the model cannot be called for predictions
+        with _try_out(context, module):
+            return find_target_inverse(context, module, split), ""
+    except DataInvalid as error:
+        return [], str(error)
+
+
+@contextmanager
+def _try_out(context: Context, module: nn.Module | None) -> Iterator[None]:
+    """Evaluate without a trace in the log, the generators or the model's modes."""
+    modes = {} if module is None else {layer: layer.training for layer in module.modules()}
+    try:
+        with seed_rngs(context.run_seed, context.device), mute_logging(), torch.no_grad():
+            yield
     finally:
         for layer, is_training in modes.items():
             layer.training = is_training
@@ -97,6 +125,14 @@ def _describe_split(context: Context, split: Split) -> ModelInterface:
     task, data = context.task, context.dataset(split)
     if not isinstance(task, HuggingFaceTask):
         interface = describe_dataset(data)
+        if not behaviors.restores_target_units(task._compute.behavior):
+            interface = replace(interface, target_probe=[])
+        elif interface.prepared_by:
+            with suppress(Exception):  # from the user's code, which will raise it again during the real work
+                table = unwrap_subsets(data)
+                if interface.transform == Transform() and table.transform:
+                    interface = replace(interface, fingerprint=fingerprint_dataset(table.batch_of, len(table), seed=0))
+                interface = replace(interface, classifies=has_class_indices(table))
         collates = interface.kind and task._bind_split(split)._has_custom_collate
         return replace(interface, prepared_by="collate") if collates else interface
     own = [name for name in ("preprocess_row", "collate") if task._overrides(name)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -82,6 +82,11 @@ def _read_file(file: Path) -> ModelDescription:
     if file.is_file():
         with suppress(OSError, SafetensorError), safe_open(file, "np") as opened:  # "pt" fails on very large files
             metadata = opened.metadata() or {}
+    return parse_description(metadata)
+
+
+def parse_description(metadata: Mapping[str, str]) -> ModelDescription:
+    """Return the description in a safetensors file's metadata."""
     arguments, labels = (
         msgspec.convert(json.loads(metadata.get(key, "null")), dict[str, Any] | None) for key in (ARGUMENTS, LABELS)
     )

@@ -18,6 +18,7 @@ from ripieno.trainers.weights.compressed_model_file import COMPRESSED, Compresse
 from ripieno.trainers.weights.flat_parameter_layout import Layout
 from ripieno.trainers.weights.model_description import read_description
 from ripieno.trainers.weights.parameter_and_buffer_lookup import iter_slots
+from ripieno.trainers.weights.peft_adapter_file import BaseReference
 from ripieno.trainers.weights.quantized_parameters import list_quantized_parts
 
 
@@ -37,13 +38,17 @@ def load_model(module: nn.Module, file: Path) -> nn.Module:
 
     Tied tensors may appear under any one of their names. Errors of `load_state_dict` pass through.
     """
+    return load_tensors(module, load_file(str(file)), read_description(file).base, file)
+
+
+def load_tensors(module: nn.Module, stored: Tensors, base: BaseReference | None, file: Path) -> nn.Module:
+    """Like `load_model`, given the file's tensors and the checkpoint that has the others."""
     layout = Layout.from_module(module, copies=False)
     first = dict(layout.names)
-    stored = load_file(str(file))
     if COMPRESSED in stored:
         stored = CompressedModel(stored[COMPRESSED], str(file)).decode_all()
     found = {first.get(name, name): tensor for name, tensor in stored.items()}
-    if base := read_description(file).base:
+    if base:
         found |= base.verify(file, layout.frozen)
     module.load_state_dict({**found, **{name: found[key] for name, key in first.items() if key in found}})
     return module

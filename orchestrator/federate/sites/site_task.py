@@ -13,12 +13,9 @@ from ripieno.orchestrator.runtime.workers.worker_process_setup import TaskSettin
 from ripieno.trainers import Context, Split, Task, keep_freed_memory, load_task, make_deterministic
 from ripieno.trainers.data.dataset_interface import describe_dataset
 from ripieno.trainers.hooks.task_hooks import has_hook
-from ripieno.trainers.model_interface import ModelInterface, find_differences
+from ripieno.trainers.model_interface import TARGET_TRANSFORM, ModelInterface, find_differences
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.training.task_interface import describe_interface
-
-PRETRAINED_PARTS = ("tokenizer", "processor", "chat template")
-"""The preprocessing that must be equal everywhere. A site may fit the rest to its own data."""
 
 
 def load_site_context(site: SiteConfig, training: TaskSettings) -> Context:
@@ -63,13 +60,18 @@ def require_server_interface(context: Context) -> None:
                 "the site's data and the server's differ in the classes",
                 f"{difference.describe('This site', 'the server')}. Use the server's classes, in order",
             )
+        if difference.subject == TARGET_TRANSFORM:  # one model cannot learn targets in two units
+            raise Refusal(
+                "the site and the server transform their targets differently",
+                f"{difference.describe('This site', 'the server')}. Use the same constants for all sites",
+            )
 
 
 def require_same_interface(context: Context, server: ModelInterface) -> None:
     """Compare the data's meaning without aligning it, which would run the server's transform or chat template.
 
     Raises:
-        Refusal: The classes, columns or pretrained preprocessing differ. Errors of the site's data propagate.
+        Refusal: The classes, columns or preprocessing differ. Errors of the site's data propagate.
     """
     if not context.samples(Split.TRAIN):
         return
@@ -77,12 +79,11 @@ def require_same_interface(context: Context, server: ModelInterface) -> None:
     _warn_of_unknown_classes(context.task, own, server)
     for difference in find_differences(own, server):
         text = difference.describe("This site", "the server")
-        if difference.renumbers_classes or difference.is_reordering or difference.subject in PRETRAINED_PARTS:
+        if difference.renumbers_classes or difference.subject != "classes":  # a site may lack the last classes
             raise Refusal(
                 f"the site's data and the server's differ in the {difference.subject}",
                 f"{text}. Set the {difference.subject} in the task's code",
             )
-        context.task._warn_once(f"{text}. Using the site's.")
 
 
 def _warn_of_unknown_classes(task: Task, own: ModelInterface, server: ModelInterface) -> None:

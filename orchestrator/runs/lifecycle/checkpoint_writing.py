@@ -6,9 +6,13 @@ The files are streamed from weights in bounded pieces. A worker supplies everyth
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+import msgspec
+from safetensors import SafetensorError
 
 from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
@@ -71,14 +75,26 @@ class ModelWriter:
         description = ModelDescription(self._executor.spec.task, {**strip_freeze_patterns(arguments)}, other=metadata)
         return _encode(state, description.to_metadata())
 
-    def save_example(self, weights: Ref, arguments: Mapping[str, Any], file: Path) -> None:
-        """Write the model's input and outputs for two samples, or the reason why they cannot be determined."""
+    def save_example(self, model: Model, weights_sha256: str, file: Path) -> str:
+        """Write the final model's input and outputs for two samples, or the reason why they cannot be determined.
+
+        Returns:
+            How a new model with the contents of the model file differs from the trained one, or "".
+        """
+        from ripieno.trainers.tasks.recorded_outputs import read_outputs
         from ripieno.trainers.tensors.safetensors_encoding import view_bytes
 
         spec = self._executor.spec
         needs_gang = spec.compute.shards_weights or (spec.passes_on_workers and not spec.builds_on_workers)
-        inputs = {} if needs_gang else {"trained": weights}
-        file.write_bytes(view_bytes(self._request("record_example", {"model": arguments}, "example", inputs)["file"]))
+        inputs = {} if needs_gang else {"trained": model.weights}
+        omit_base = behaviors.omits_peft_base(spec.behavior)
+        params = {"model": model.arguments, "omit_base": omit_base, "weights_sha256": weights_sha256}
+        with suppress(SafetensorError):  # a file that a kill has cut short
+            earlier = read_outputs(file)
+            if earlier.mismatch and earlier.weights_sha256 == weights_sha256:  # a resumed run's model is a new one too
+                params["recorded"] = msgspec.to_builtins(earlier)
+        file.write_bytes(view_bytes(self._request("record_example", params, "example", inputs)["file"]))
+        return read_outputs(file).mismatch
 
     def _request(self, kind: str, params: Mapping[str, Any], output: str, inputs: Mapping[str, Ref] = {}) -> Tensors:
         spec = self._executor.spec

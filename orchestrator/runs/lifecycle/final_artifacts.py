@@ -5,6 +5,7 @@ from __future__ import annotations
 import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core import Core
@@ -35,8 +36,17 @@ TRUNCATED_NOTE = (
 )
 
 
+class ModelDiffers(RunFailed):
+    """A new model with the contents of the model file does not compute what the trained one did."""
+
+
 def write_model(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelWriter) -> None:
-    """Write the model, if the run has one, and an example input. Raises RunFailed if the task's code prevents it."""
+    """Write the model, if the run has one, and an example input. Check that the file reproduces the model's outputs.
+
+    Raises:
+        RunFailed: The task's code prevents saving the model.
+        ModelDiffers: The model is saved, but fails the check.
+    """
     if (model := strategy.model) is None:
         ending.final_metrics = strategy.final_metrics
         return
@@ -60,8 +70,11 @@ def write_model(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelW
         return
     if run.spec.predict is not None:  # MLflow already has the model, and the training data may be elsewhere
         return
+    mismatch = ""
     with ending.tolerate_failure("an example of the model's input"):
-        writer.save_example(model.weights, model.arguments, run.files.example)
+        mismatch = writer.save_example(model, ending.weights_sha256, run.files.example)
+    if mismatch:
+        raise ModelDiffers(f"{run.files.model} is saved, but would not give the run's metrics: {mismatch}")
 
 
 def write_table(run: OpenRun, ending: RunEnd, strategy: Strategy) -> None:
@@ -121,7 +134,7 @@ def finish_failed_run(run: OpenRun, core: Core | None, failed: RunFailed, writer
     """Build the end state of a failed run. Save the model if it is final, or is that of a Flower project."""
     ending = RunEnd("failed", str(failed), cause=failed.reason)
     if core is not None and core.strategy.model is not None and core.strategy.final_metrics is not None:
-        with ending.tolerate_failure("the model"):
+        with ending.tolerate_failure("the model"), suppress(ModelDiffers):
             write_model(run, ending, core.strategy, writer)
             has_failed_trials = run.spec.search is not None and core.finished
             if has_failed_trials or run.spec.flower is not None:

@@ -131,6 +131,8 @@ def _write_export(run: str, recorded: RecordedRun, folder: Path, checkpoint: Pat
     interface = task._trained
     is_winner = checkpoint is None and recorded.spec.search is not None
     is_plain = not is_pretrained and (interface.kind != "table" or bool(interface.prepared_by))
+    if interface.target_problem and not is_pretrained and checkpoint is None and not is_winner:
+        raise NotExported(run, f"{interface.target_problem}. Until then, use its weights file: {trained.model}")
     if is_plain and checkpoint is None and not is_winner:
         problem = f"the model has no save_pretrained() method. {interface.input_warning}"
         raise NotExported(run, f"{problem} Use its weights file instead: {trained.model}")
@@ -150,8 +152,6 @@ def _write_export(run: str, recorded: RecordedRun, folder: Path, checkpoint: Pat
             _save_arguments(trained, temporary)
         if interface.task and (is_pretrained or checkpoint is None):
             save_interface(interface, temporary)
-        if interface.prepared_by:
-            task._warn_once(interface.input_warning)
 
 
 def _save_arguments(files: RunFolder, folder: Path) -> None:

@@ -63,6 +63,9 @@ class ArrowData(Dataset[Any]):
         nulls: What to do with missing values in the columns used: "error", "drop" their rows, or fill them from a
             mapping of column names to values.
         strings: Columns of CSV and JSON files to read as strings, even if they look like numbers.
+        inverse_transform: Takes the model's outputs, or a classifier's indices, to the last column's own units by
+            tensor operations, e.g. `lambda y: y**3`. By default, Ripieno finds the inverse of an affine, logarithmic or
+            square-root transform.
 
     Raises:
         DataInvalid: A file is missing, damaged or ambiguous, or a column is missing, has nulls or has incompatible
@@ -81,8 +84,10 @@ class ArrowData(Dataset[Any]):
         classes: Sequence[Any] = (),
         nulls: Nulls = "error",
         strings: Collection[str] = (),
+        inverse_transform: Callable[[Tensor], Tensor] | None = None,
     ) -> None:
-        self._arguments = (path, columns, transform, cache, clients, classes, nulls, strings)
+        self._arguments = (path, columns, transform, cache, clients, classes, nulls, strings, inverse_transform)
+        self._inverse_transform = inverse_transform
         self._where, self._clients, self.transform = str(path), clients, transform
         self._classes, self._strings = list(classes), strings
         self._placeholder: Tensor | None = None  # stands in for the last column, which the files lack
@@ -98,6 +103,8 @@ class ArrowData(Dataset[Any]):
         names = [name for entry in self.columns for name in ([entry] if isinstance(entry, str) else entry)]
         if not names or (classes and not isinstance(self.columns[-1], str)):
             raise DataInvalid(self._where, "has no label column for `classes`" if names else "has no columns")
+        if classes and inverse_transform:
+            raise DataInvalid(self._where, "has both `classes` and `inverse_transform`; remove one of them")
         self._selection = Selection([*names, *([clients] if clients else [])], nulls, names[-1], list(classes))
         files = self._selection.apply(self._sources, folder)
         ends = np.cumsum([len(batch) for file in files for batch in file.batches])
@@ -196,7 +203,15 @@ class ArrowData(Dataset[Any]):
             raise DataInvalid(self._where, f"{self._unstackable} in Task.collate, or in a transform")
         return batch
 
-    def _gather(self, indices: Tensor) -> tuple[Any, ...]:
+    def _gather_targets(self, indices: Tensor) -> Tensor | None:
+        """Return these rows of the last column, untransformed, if it holds numbers that are targets and not classes."""
+        last = self._columns[-1]
+        if len(self._columns) == 1 or self._placeholder is not None or self._classes:
+            return None
+        return last.take(*self._locate(indices)) if isinstance(last, NumericColumn | FeatureColumn) else None
+
+    def _locate(self, indices: Tensor) -> tuple[Any, Any]:
+        """Return the record batch of each row, and its position there. Raises IndexError."""
         rows = indices.numpy()
         if len(rows) and not 0 <= rows.min() <= rows.max() < self._rows:
             raise IndexError(
@@ -204,11 +219,14 @@ class ArrowData(Dataset[Any]):
                 f"its largest is {rows.max()}"
             )
         chunk = self._starts.searchsorted(rows, "right") - 1
-        row = rows - self._starts[chunk]
+        return chunk, rows - self._starts[chunk]
+
+    def _gather(self, indices: Tensor) -> tuple[Any, ...]:
+        chunk, row = self._locate(indices)
         columns = tuple(column.take(chunk, row) for column in self._columns)
         if self._placeholder is None:
             return columns
-        return (*columns, self._placeholder.expand(len(rows), *self._placeholder.shape[1:]).clone())
+        return (*columns, self._placeholder.expand(len(row), *self._placeholder.shape[1:]).clone())
 
     def with_files(self, path: Paths) -> ArrowData:
         """Read other files in the same way, for prediction. No row is dropped.
@@ -223,7 +241,7 @@ class ArrowData(Dataset[Any]):
         Raises:
             DataInvalid: As in the constructor.
         """
-        _, _, _, cache, _, classes, nulls, strings = self._arguments
+        _, _, _, cache, _, classes, nulls, strings, inverse = self._arguments
         fills = dict(nulls) if isinstance(nulls, Mapping) else {}
         known = map_data_file(resolve_data_files(path)[0], Path(cache).expanduser()).schema.names
 
@@ -231,7 +249,7 @@ class ArrowData(Dataset[Any]):
             used = [name for entry in columns for name in ([entry] if isinstance(entry, str) else entry)]
             filled = {name: value for name, value in fills.items() if name in used}
             texts = [name for name in strings if name in known]
-            return ArrowData(path, columns, self.transform, cache, "", classes, filled, texts)
+            return ArrowData(path, columns, self.transform, cache, "", classes, filled, texts, inverse)
 
         if len(self.columns) == 1:
             return read(self.columns, classes)

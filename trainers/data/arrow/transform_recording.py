@@ -38,10 +38,37 @@ def record_transform(data: ArrowData) -> Transform | None:
     with seed_rngs(0, torch.device("cpu")), torch.no_grad():
         before = get_rng_states()
         with suppress(Exception):  # the user's code, or an operation that cannot be recorded
-            steps = _record_steps(transform, data, rows, count)
+            steps = _record_steps(transform, data._gather, rows, count)
         with suppress(Exception):  # the user's code may reject made-up rows
             probe = _probe(transform, data._gather(rows[0]), count)
         return Transform(steps, probe) if get_rng_states() == before else None
+
+
+def record_function(function: Callable[[Tensor], Tensor], example: Tensor) -> list[Any]:
+    """Return the steps of a function of one tensor, whose rows are like those of `example`.
+
+    Raises:
+        Exception: The function fails, or is not a sequence of tensor operations on each row.
+    """
+    batches = [example[torch.arange(size) % len(example)] for size in SIZES]
+    with torch.no_grad():
+        return _record_steps(lambda x: (function(x),), lambda rows: (rows.clone(),), batches, 1)
+
+
+def probe_targets(data: ArrowData) -> list[float]:
+    """Return what the dataset's transform makes of made-up numeric targets. Empty if that is unknown or random."""
+    rows = torch.zeros(SIZES[0], dtype=torch.int64)
+    if data._gather_targets(rows) is None:
+        return []
+    results = []
+    with suppress(Exception), torch.no_grad():  # the user's code may reject made-up rows
+        for seed in (0, 1):
+            made = [_make_up(column) if isinstance(column, Tensor) else column for column in data._gather(rows)]
+            with seed_rngs(seed, torch.device("cpu")):
+                targets = torch.as_tensor((data.transform(*made) if data.transform else made)[-1])
+            values = targets.double().flatten().nan_to_num(0, 0, 0)[:PROBE_VALUES]
+            results.append([float(f"{value:.7g}") for value in values.tolist()])
+    return results[0] if len(results) == 2 and results[0] == results[1] else []
 
 
 def get_rng_states() -> bytes:
@@ -49,9 +76,11 @@ def get_rng_states() -> bytes:
     return pickle.dumps((random.getstate(), np.random.get_state(), torch.get_rng_state().numpy()))
 
 
-def _record_steps(transform: Callable[..., Any], data: ArrowData, rows: Sequence[Tensor], count: int) -> list[Any]:
+def _record_steps(
+    transform: Callable[..., Any], gather: Callable[[Tensor], Sequence[Any]], rows: Sequence[Tensor], count: int
+) -> list[Any]:
     recordings = []
-    for columns in map(data._gather, rows):
+    for columns in map(gather, rows):
         with _suspend_compiler(), _Recorder(columns[:count]) as recorder:
             batch = transform(*columns)
         if not isinstance(batch, tuple | list):
@@ -60,7 +89,7 @@ def _record_steps(transform: Callable[..., Any], data: ArrowData, rows: Sequence
         recordings.append([*recorder.steps, recorder.encode(inputs)])
     steps: list[Any] = _unify(*recordings)
     for some in (slice(None), slice(1), slice(-1, None)):  # a row's result must not depend on the other rows
-        found = run_steps(steps, data._gather(rows[-1][some])[:count])
+        found = run_steps(steps, gather(rows[-1][some])[:count])
         torch.testing.assert_close(found, [part[some] for part in inputs], rtol=1e-4, atol=1e-5, equal_nan=True)
     return steps
 
@@ -72,10 +101,14 @@ def _suspend_compiler() -> AbstractContextManager[Any]:
 
 def _probe(transform: Callable[..., Any], columns: Sequence[Tensor], count: int) -> list[float]:
     """Transform made-up rows, so that a model file holds no sample. Return sums of the result's parts."""
-    made = [(torch.arange(column.numel()) % 7 + 1).reshape(column.shape).to(column.dtype) for column in columns[:count]]
+    made = [*map(_make_up, columns[:count])]
     parts = tree_leaves(transform(*made, *map(torch.zeros_like, columns[count:])))
     values = torch.cat([torch.as_tensor(part).double().flatten() for part in parts[:-1] or parts]).nan_to_num(0, 0, 0)
     return [float(f"{(part.abs() + part.relu()).sum():.7g}") for part in values.chunk(PROBE_VALUES)]
+
+
+def _make_up(column: Tensor) -> Tensor:
+    return (torch.arange(column.numel()) % 7 + 1).reshape(column.shape).to(column.dtype)
 
 
 def _unify(first: Any, second: Any) -> Any:

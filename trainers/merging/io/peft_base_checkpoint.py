@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import prod
 from pathlib import Path
 
 import torch
@@ -44,17 +45,29 @@ def write_with_base(file: Path, target: Path) -> None:
     description = read_description(file)
     reference = description.base
     assert reference is not None
-    *preferred, last = reference.locations
-    source = _open_base(next((folder for folder in preferred if Path(folder).is_dir()), last))
-    dtypes = {str(dtype).removeprefix("torch."): dtype for dtype in vars(torch).values() if type(dtype) is torch.dtype}
-    base = {
-        name: source.tensor(stored).to(dtypes[dtype], copy=True)
-        for name, (stored, dtype) in reference.tensors.items()
-        if stored in source.headers and dtype in dtypes
-    }
+    source, found = _find_omitted(reference)
+    base = {name: source.tensor(stored).to(dtype, copy=True) for name, (stored, dtype) in found.items()}
     save_file(
         {**reference.verify(file, base), **load_file(file)}, target, replace(description, base=None).to_metadata()
     )
+
+
+def measure_base(reference: BaseReference) -> int:
+    """Return the bytes that a file's omitted tensors take in its model. Raises TrainersError or OSError."""
+    source, found = _find_omitted(reference)
+    return sum(prod(source.headers[stored].shape) * dtype.itemsize for stored, dtype in found.values())
+
+
+def _find_omitted(reference: BaseReference) -> tuple[Source, dict[str, tuple[str, torch.dtype]]]:
+    """Return the base checkpoint, and for each omitted tensor that it has, its name there and its model's dtype."""
+    *preferred, last = reference.locations
+    source = _open_base(next((folder for folder in preferred if Path(folder).is_dir()), last))
+    dtypes = {str(dtype).removeprefix("torch."): dtype for dtype in vars(torch).values() if type(dtype) is torch.dtype}
+    return source, {
+        name: (stored, dtypes[dtype])
+        for name, (stored, dtype) in reference.tensors.items()
+        if stored in source.headers and dtype in dtypes
+    }
 
 
 def _open_base(location: str) -> Source:
