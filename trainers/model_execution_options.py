@@ -181,6 +181,22 @@ class RebatchOptions(Struct, frozen=True, kw_only=True):
     micro_batch_size: int | None = None
 
 
+class SplitOptions(Struct, frozen=True, kw_only=True):
+    """How a run makes its splits from `Task.data`.
+
+    Attributes:
+        seed: Seeds `Task.data` and the choice of the proxy set. None stands for the run's seed.
+        proxy_samples: The size of the largest proxy set. Its samples leave the validation split.
+        has_proxy_in_test: They also occur in the test split, and leave that too.
+        unscored: The splits that count as empty, because they repeat the training split.
+    """
+
+    seed: int | None = None
+    proxy_samples: int = 0
+    has_proxy_in_test: bool = False
+    unscored: tuple[str, ...] = ()
+
+
 class ComputeOptions(Struct, frozen=True, kw_only=True):
     """A process's settings for data loading and training passes.
 
@@ -215,4 +231,5 @@ class ComputeOptions(Struct, frozen=True, kw_only=True):
     keyed_shuffle: bool = False
     clients: int = 1
     rebatch: RebatchOptions | None = None
+    splits: SplitOptions = SplitOptions()
     behavior: int = behaviors.BEHAVIOR

@@ -81,20 +81,6 @@ def _check_data(context: Context, federate: Federate) -> Iterator[Violation]:
     validation = _load_split(context, Split.VALIDATION) if federate.aggregation.rule.uses_proxy else None
     if validation is not None:
         yield from _check_labels(("federate", "aggregation"), partial(read_labels, validation), "fedavg", needed=False)
-        if _count_samples(validation) and train is not None:  # an empty split is reported elsewhere
-            yield from _check_proxy_disjoint(context, federate.proxy.samples)
-
-
-def _check_proxy_disjoint(context: Context, samples: int) -> Iterator[Violation]:
-    """Check that the proxy set does not overlap the clients' data."""
-    from ripieno.trainers.data.dataset_comparison import datasets_overlap
-
-    train, proxy = context.dataset(Split.TRAIN), context.dataset(Split.VALIDATION)
-    with suppress(Exception):  # errors of the user's dataset are reported elsewhere
-        if datasets_overlap(proxy, context.balanced(Split.VALIDATION, samples), train, _count_samples(train)):
-            why = "come from the validation split, but many are also in the training split, so the server would learn "
-            why += "from its clients' private samples. Make Task.data return disjoint splits."
-            yield reject(("federate", "proxy", "samples"), why, ("task",))
 
 
 def _warn_of_missing_classes(context: Context, federate: Federate) -> None:
@@ -219,7 +205,7 @@ def _check_dp_sgd_model(context: Context, federate: Federate) -> Iterator[Violat
 def _load_split(context: Context, split: Split) -> Dataset[Any] | None:
     """Return a split's dataset, or None if it is invalid (reported elsewhere)."""
     try:
-        dataset = context.dataset(split)
+        dataset = context.whole_dataset(split)
         len(dataset)  # type: ignore[arg-type]  # torch's Dataset does not declare __len__
     except (Exception, SystemExit):
         return None

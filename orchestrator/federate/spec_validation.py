@@ -248,6 +248,12 @@ def _validate_personal(federate: Federate) -> Iterator[Violation]:
     if federate.keep_best:
         why = "cannot be combined with federate.personal, whose tensors fit only the last round. Remove one of them."
         yield reject(("federate", "keep_best"), why, keys)
+    if federate.privacy and federate.registered_as:
+        why = (
+            "would register a model whose personal tensors are untrained, because federate.privacy does not protect "
+            "their mean. Remove federate.registered_as, or federate.personal."
+        )
+        yield reject(("federate", "registered_as"), why, keys, ("federate", "privacy"))
     if federate.has_real_sites:
         why = (
             "is not supported with real clients (sites), because the server would store their personal parameters. "

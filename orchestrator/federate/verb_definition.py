@@ -105,6 +105,7 @@ def build_settings(spec: Spec) -> FederationSettings:
         compression=federate.compression.settings if federate.compression else None,
         draw=_build_client_sampling(spec, federate),
         personal=federate.personal,
+        averages_personal=_averages_personal(spec),
         client_state=federate.client_state,
         equal_weights=federate.weighting == "equal" or (federate.draw.by == "samples" and not is_corrected),
         unbiased=is_corrected and _needs_correction(federate),
@@ -124,6 +125,17 @@ def build_settings(spec: Spec) -> FederationSettings:
         labels=label_clients(federate),
         keep_best=(federate.keep_best.metric, federate.keep_best.direction) if federate.keep_best else None,
     )
+
+
+def _averages_personal(spec: Spec) -> bool:
+    """Return whether the final model gets the mean of the personal tensors. It would void `federate.privacy`."""
+    federate = _get_section(spec)
+    return bool(federate.personal) and not federate.privacy and behaviors.averages_personal_tensors(spec.behavior)
+
+
+def _describe_global_values(spec: Spec) -> str:
+    values = "the clients' mean" if _averages_personal(spec) else "the untrained initial values"
+    return f"the global model has {values} of the personal tensors"
 
 
 def _build_client_evaluation(spec: Spec, federate: Federate) -> ClientEvaluationSettings | None:
@@ -211,8 +223,8 @@ def _plan(spec: Spec, local: LocalTask) -> Pairs:
     federate = _get_section(spec)
     pairs = []
     if federate.aggregation.rule.uses_proxy:
-        proxy_samples = min(federate.proxy.samples, local.samples(Split(federate.proxy.split)))
-        pairs.append(("proxy set", f"{format_count(proxy_samples, 'samples')} of the {federate.proxy.split} split"))
+        drawn = format_count(local.count_proxy_samples(federate.proxy.samples), "samples")
+        pairs.append(("proxy set", f"{drawn} of the validation split; {local.samples(Split.VALIDATION):,} are scored"))
     if federate.has_real_sites:
         return [("data", "each site's own"), *pairs, *report_sample_privacy_bound(spec, EXAMPLE_SITE_SAMPLES)]
     samples = local.samples(Split.TRAIN)
@@ -244,7 +256,7 @@ def _describe(spec: Spec) -> Pairs:
             [
                 (
                     "personal",
-                    f"{', '.join(federate.personal)}; the global model keeps the initial values of these tensors",
+                    f"{', '.join(federate.personal)}; {_describe_global_values(spec)}",
                 )
             ]
             if federate.personal
@@ -367,7 +379,7 @@ def _describe_personal(finished: FinishedRun) -> Pairs:
         return [("client state", saved)]
     return [
         ("personal models", f"{saved}; load one with ripieno.load(RUN, client={min(refs, key=int)})"),
-        ("", "test and validation metrics are those of the global model, whose personal tensors are untrained"),
+        ("", f"for the test and validation metrics, {_describe_global_values(finished.spec)}"),
     ]
 
 

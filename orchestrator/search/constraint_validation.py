@@ -71,7 +71,7 @@ def check_compared_choices(space: Space) -> Iterator[Violation]:
     for number, text in enumerate(space.constraints):
         for name, value in find_compared_strings(text):
             if name in choices and value not in choices[name]:
-                why = f"compares {name} with {value!r}, which is not among its choices {choices[name]}. Correct or remove it."
+                why = f"compares {name} with {value!r}, which is not among its choices {choices[name]}. Correct it."
                 yield reject(("search", "constraints", number), why, ("search", "space"))
 
 

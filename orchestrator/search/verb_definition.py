@@ -35,7 +35,7 @@ from ripieno.orchestrator.search.earlier_search import (
     resolve_earlier_search,
 )
 from ripieno.orchestrator.search.failed_leaders import find_failed_leaders, summarize_failed_leaders, tag_failed_leaders
-from ripieno.orchestrator.search.federated.spec_validation import has_proxy_rule, list_federated_notices
+from ripieno.orchestrator.search.federated.spec_validation import list_federated_notices
 from ripieno.orchestrator.search.federated.table_notes import list_trial_warnings
 from ripieno.orchestrator.search.methods.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.search.methods.searcher_adapter import adapt_searcher
@@ -225,17 +225,14 @@ def _write_table(finished: FinishedRun, trials: TrialSearch) -> Pairs:
         return ()
     rows: list[tuple[str, str]] = []
     if search.method.name == "grid":
-        uses_proxy = has_proxy_rule(finished.spec) and not federate.personal  # personal models validate on clients
-        rows += write_comparison(finished.spec, [*trials.table.trials.values()], finished.files.results, uses_proxy)
+        rows += write_comparison(finished.spec, [*trials.table.trials.values()], finished.files.results)
     if trials.chosen.config.get("federate.personal", federate.personal):
-        note = "the saved model and its metrics lack them. To get them, run the chosen configuration without `search`"
+        note = "the saved model has only their mean. To get them, run the chosen configuration without `search`"
         rows.append(("personal models", note))
     return rows
 
 
 def _describe_saved_model(spec: Spec, trials: TrialSearch) -> str:
-    from ripieno.orchestrator.search.federated.table_notes import find_federation
-
     chosen, seeds = trials.chosen, trials.settings.seeds
     text = f"trial {chosen.trial}"
     if trials.settings.plan.folds:
@@ -245,9 +242,6 @@ def _describe_saved_model(spec: Spec, trials: TrialSearch) -> str:
         text += ", which scored better than its retrained models"
     elif chosen.confirmed:
         text += f", retrained (the best of {seeds} runs)" if seeds > 1 else ", retrained"
-    federate = spec.federate and find_federation(spec.federate, chosen.config)
-    if federate and federate.aggregation.rule.uses_proxy and not federate.personal:
-        text += ", whose server was fitted to validation data"
     return text
 
 

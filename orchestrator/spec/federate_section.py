@@ -315,7 +315,7 @@ class Proxy(Section):
         ge=1,
         le=1_000_000_000,
         description="maximum size of the proxy set, a small labeled dataset that the server holds for aggregating "
-        "client updates",
+        "client updates. It takes at most half of the validation split, and no metric counts its samples",
     )
     split: Literal["train", "validation", "test"] = Field(
         default="validation",
@@ -487,6 +487,11 @@ class Federate(VerbSection):
     def has_real_sites(self) -> bool:
         """True if the clients are real sites with their own data."""
         return self.clients == "sites"
+
+    @property
+    def proxy_samples(self) -> int:
+        """The largest size of the proxy set, or 0 if the rule needs none."""
+        return self.proxy.samples if self.aggregation.rule.uses_proxy else 0
 
     @property
     def awaits_client_count(self) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping
+from operator import not_
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -25,6 +26,7 @@ from ripieno.orchestrator.spec.federate_section import Federate, name_earlier_ag
 from ripieno.orchestrator.spec.federated_search import count_first_population, expand_federated_search
 from ripieno.orchestrator.spec.federated_server_section import Serve
 from ripieno.orchestrator.spec.flower_section import WORKER_TASK, Flower
+from ripieno.orchestrator.spec.held_out_section import HeldOut
 from ripieno.orchestrator.spec.memory_overrides import MemoryOverrides
 from ripieno.orchestrator.spec.merge_section import Merge
 from ripieno.orchestrator.spec.performance_options import Compile, Loader, Profile, Sparse, Watch, read_switch
@@ -32,7 +34,7 @@ from ripieno.orchestrator.spec.predict_section import Predict
 from ripieno.orchestrator.spec.search_section import EARLIER_DEFAULT_METHOD, Confirm, Search
 from ripieno.orchestrator.spec.shared_sections import Inject, Resources, Schedule, Section, Times, Tracking, VerbSection
 from ripieno.orchestrator.spec.train_section import Train
-from ripieno.trainers.model_execution_options import ComputeOptions
+from ripieno.trainers.model_execution_options import ComputeOptions, SplitOptions
 
 VERBS = ("train", "federate", "search", "merge", "compress", "predict")
 """Names of the verbs that can be stages of a chain."""
@@ -224,6 +226,19 @@ class Spec(OneVerb):
         "save disk space, but `ripieno replay` needs `all`",
     )
     seed: int = Field(default=0, ge=0, lt=2**63, description="random seed of the run")
+    data_seed: int | None = Field(
+        default=None,
+        ge=0,
+        lt=2**63,
+        exclude_if=lambda seed: seed is None,
+        description="random seed of Task.data, which decides a random_split. Default: that of the models that the run "
+        "starts from, or else 0",
+    )
+    allow_overlap: bool = Field(
+        default=False,
+        exclude_if=not_,
+        description="score and rank models on samples that they were trained on, instead of refusing the run",
+    )
     threads: int = Field(
         default_factory=_compute_default_threads,
         ge=1,
@@ -276,6 +291,7 @@ class Spec(OneVerb):
     )
     times: Times = Field(default=Times(), description="intervals and timeouts")
     inject: Inject = Field(default=Inject(), description="fault injection, for demonstrations")
+    held_out: SkipJsonSchema[HeldOut] = Field(default=HeldOut(), exclude_if=HeldOut.is_default)  # from the checks
     behavior: SkipJsonSchema[int] = Field(default=BEHAVIOR, ge=1, le=BEHAVIOR)  # recorded by Ripieno, not by users
     _first_resources: Resources | None = None  # set if a resume changed `resources`
     _memory_overrides: tuple[MemoryOverrides, ...] = ()  # by stage, if a resume changed any
@@ -335,7 +351,29 @@ class Spec(OneVerb):
         if self.train and self.train.rebatch:
             sizes = self.train.model_dump(include={"batch_size", "micro_batch_size"})
             options["rebatch"] = {**sizes, "model": self.train.build_arguments}
-        return msgspec.convert({**options, "hooks": self._encode_hooks()}, ComputeOptions)
+        return msgspec.convert({**options, "hooks": self._encode_hooks(), "splits": self.splits}, ComputeOptions)
+
+    @property
+    def splits(self) -> SplitOptions:
+        """How the run makes its splits from `Task.data`. A prediction gets all of their samples."""
+        if not behaviors.keeps_samples_held_out(self.behavior):
+            return SplitOptions(seed=self.data_seed)
+        found = self.held_out
+        seed = found.seed if self.data_seed is None else self.data_seed
+        if self.predict:
+            return SplitOptions(seed=seed)
+        own = self.federate.proxy_samples if self.federate and not self.search else 0
+        return SplitOptions(
+            seed=seed,
+            proxy_samples=max(own, found.proxy_samples),
+            has_proxy_in_test=self.task in found.proxy_in_test,
+            unscored=tuple(found.unscored.get(self.task, ())),
+        )
+
+    @property
+    def seed_of_data(self) -> int:
+        """The seed with which the run calls `Task.data`."""
+        return self.seed if (seed := self.splits.seed) is None else seed
 
     def _encode_hooks(self) -> dict[str, Any]:
         hooks = self.model_dump(

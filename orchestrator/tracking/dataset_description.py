@@ -96,7 +96,9 @@ def describe_datasets(started: Started, folder: Path, final: FinalRecord, early:
         return records
     with mute_logging():
         profiles = _profile_run(spec, started, folder, final.splits, early)
-    records = [DatasetRecord(spec.task, split, spec.seed, ended_ms, profile) for split, profile in profiles.items()]
+    records = [
+        DatasetRecord(spec.task, split, spec.seed_of_data, ended_ms, profile) for split, profile in profiles.items()
+    ]
     if all(profile.problem in ("", CHANGED_FILES) for profile in profiles.values()):  # else `track sync` tries again
         with suppress(OSError):
             write_durably(folder / FILE, [msgspec.json.encode(records)])
@@ -148,7 +150,7 @@ def _profile_run(
     stamps, started_ms = read_stamps(folder), get_start_ms(started)
     if (scans := _scan_on_worker(spec, started, folder, splits, stamps)) is None:
         scans = _scan_splits(
-            partial(load_task_with_previous, spec, RunFolder(folder)), spec.seed, splits, stamps, early
+            partial(load_task_with_previous, spec, RunFolder(folder)), spec.seed_of_data, splits, stamps, early
         )
     profiles = {}
     for split, scan in scans.items():
@@ -178,7 +180,7 @@ def _scan_on_worker(
             previous = load_stored_previous(RunFolder(folder), *PREVIOUS) if spec.previous else {}
             for name, value in previous.items():
                 SharedValues(worker.folder).put(PREVIOUS[name], value)
-            arguments = spec.task, spec.seed, splits, stamps, get_start_ms(started)
+            arguments = spec.task, spec.seed_of_data, splits, stamps, get_start_ms(started)
             return worker.call(_scan_for_engine, *arguments, inputs=[PREVIOUS[name] for name in previous])
     except (RipienoError, WorkFailed, OSError) as error:
         return {split: _Scan(_describe_error(error), set()) for split in splits}

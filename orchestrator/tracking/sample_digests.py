@@ -5,18 +5,16 @@ from __future__ import annotations
 import hashlib
 import os
 import time
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import fields, is_dataclass
 from pathlib import PurePath
 from typing import Any
 
-import numpy as np
 import torch
 from torch.utils.data import Subset, TensorDataset
 
 from ripieno.trainers.data.batch_collation import CPU, load_batch, load_samples
-from ripieno.trainers.data.dataset_comparison import ADDRESS
+from ripieno.trainers.data.dataset_comparison import MAX_DEPTH, encode_content
 from ripieno.trainers.data.sharded_dataset import count_random_access
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.rng_seeding import seed_shared_rngs
@@ -26,7 +24,6 @@ BATCH_SAMPLES = 256
 BUDGET_BYTES = 1 << 30
 BUDGET_S = 5.0
 MAX_SCHEME = 12
-MAX_DEPTH = 8  # of objects within a sample, which may refer to each other
 
 
 def hash_some_samples(data: Any) -> tuple[str, int, int]:
@@ -37,7 +34,7 @@ def hash_some_samples(data: Any) -> tuple[str, int, int]:
     size_bytes = 0
     with seed_shared_rngs(0, CPU):
         for number in range(count):
-            for part in _encode(load_samples(data, torch.tensor([among * number // count]))):
+            for part in encode_content(load_samples(data, torch.tensor([among * number // count]))):
                 digest.update(part)
                 size_bytes += len(part)
     return digest.hexdigest(), count, size_bytes
@@ -67,7 +64,7 @@ def hash_all_samples(data: Any, budget_s: float) -> str:
             elapsed_s = time.monotonic() - started_s
             if start and elapsed_s > budget_s * max(0.2, start / count):
                 return ""
-            for part in _encode(_load(data, torch.arange(start, min(count, start + BATCH_SAMPLES)))):
+            for part in encode_content(_load(data, torch.arange(start, min(count, start + BATCH_SAMPLES)))):
                 digest.update(part)
     return digest.hexdigest()
 
@@ -79,32 +76,3 @@ def _load(data: Any, indices: torch.Tensor) -> Any:
         with suppress(DataInvalid):  # rows of different lengths
             return load_batch(data, indices)
     return load_samples(data, indices)
-
-
-def _encode(value: Any, depth: int = 0) -> Iterator[bytes]:
-    """Yield a value's content. The `repr` of an array or an image has only a part of it."""
-    if value is None or isinstance(value, str | bytes | int | float):
-        yield f"{value!r},".encode()
-    elif isinstance(value, torch.Tensor):
-        yield f"{value.dtype}{list(value.shape)}".encode()
-        dense = value.detach().cpu().to_dense().reshape(-1).clone(memory_format=torch.contiguous_format)
-        yield dense.view(torch.uint8).numpy().tobytes()
-    elif isinstance(value, list | tuple):
-        yield b"["
-        for item in value:
-            yield from _encode(item, depth)
-        yield b"]"
-    elif isinstance(value, Mapping):
-        yield from _encode(list(value.items()), depth)
-    elif isinstance(value, Set):
-        yield from _encode(sorted(value, key=repr), depth)
-    elif hasattr(value, "__array__") or hasattr(value, "__array_interface__"):
-        array = np.asarray(value)
-        yield f"{array.dtype}{list(array.shape)}".encode()
-        yield from _encode(array.tolist(), depth) if array.dtype.hasobject else [array.tobytes()]
-    elif depth < MAX_DEPTH and is_dataclass(value):
-        yield from _encode([getattr(value, field.name) for field in fields(value)], depth + 1)
-    elif depth < MAX_DEPTH and not callable(value) and getattr(value, "__dict__", None):
-        yield from _encode(vars(value), depth + 1)
-    else:
-        yield ADDRESS.sub("", repr(value)).encode()

@@ -256,11 +256,9 @@ def _load_inputs(spec: Spec) -> Mapping[str, Path | Tensors]:
     if train.continues is None:
         return locate_start(spec, train.start)
     from ripieno.orchestrator.runtime.models.final_checkpoint import load_final_checkpoint
-    from ripieno.orchestrator.runtime.verb.data_leakage import warn_about_leakage
     from ripieno.orchestrator.train.continued_training_checkpoint import pack_final_state, warn_about_difference
 
     checkpoint = load_final_checkpoint(train.continues, Path(spec.state))
-    warn_about_leakage(spec, checkpoint.run)
     if spec.sparse is not None and spec.sparse.drop:
         warn_about_difference(
             checkpoint.run,

@@ -409,7 +409,11 @@ decides_output_kind = _since(7)
 
 # -- Version 8: held-out data ------------------------------------------------------------------------------------------
 
-# -- Version 8: training -----------------------------------------------------------------------------------------------
+keeps_samples_held_out = _since(8)
+"""`Task.data` has a seed of its own, and the metrics leave out the proxy set and splits that repeat the training."""
+
+averages_personal_tensors = _since(8)
+"""A federation's final model has the mean of the clients' personal tensors, and only that model is evaluated."""
 
 # -- Version 8: tasks and their data -----------------------------------------------------------------------------------
 
@@ -446,3 +450,6 @@ converts_merge_sources = _since(8)
 """Before weights are merged, sources with other model arguments are converted to the merged model's."""
 
 # -- Version 8: predictions --------------------------------------------------------------------------------------------
+
+restores_target_units = _since(8)
+"""Predictions of a table's model have the units of its last column, and are refused if they would skip a transform."""

@@ -10,13 +10,16 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+import ripieno
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
 from ripieno.orchestrator.federate.preflight_checks import check_federate
+from ripieno.orchestrator.federate.spec_validation import validate_federate
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from tests.support.digits_runs import StopAfter, make_virtual_opener, open_inline_pool
+from tests.support.digits_task import Digits
 from tests.support.soak_marks import soak_only
 
 pytestmark = pytest.mark.integration
@@ -247,8 +250,25 @@ def test_personalized_clients_are_evaluated_with_their_own_heads_and_replay_exac
     assert replay(outcome.folder).same
     with pa.OSFile(str(outcome.folder / "results" / "rounds.arrow")) as file:
         *_, last = pa.ipc.open_file(file).read_all().to_pylist()
-    assert last["own_accuracy"] > 0.6 > outcome.metrics["test_accuracy"]  # the global head is never trained
+    assert last["own_accuracy"] > 0.6
     assert last["own_accuracy_worst"] <= last["own_accuracy_q10"] <= last["own_accuracy_q90"]
+
+
+@pytest.mark.parametrize("clients", [4, 70])
+def test_the_delivered_model_has_the_mean_of_the_personal_heads(clients, tmp_path: Path) -> None:
+    sizes = {"clients": clients, "clients_per_round": clients, "rounds": 2, "partition": "iid"}
+    outcome = start(federated(tmp_path, aggregation="fedavg", personal=["2.*"], **sizes), open_pool=open_inline_pool)
+    heads = [ripieno.load(outcome.run, state=tmp_path, client=client)[2].weight for client in range(clients)]
+    model = ripieno.load(outcome.run, state=tmp_path).eval()
+    torch.testing.assert_close(model[2].weight, torch.stack(heads).mean(0))
+    inputs, labels = torch.utils.data.default_collate([*Digits().data(ripieno.Split.TEST)])
+    assert outcome.metrics["test_accuracy"] == pytest.approx(float((model(inputs).argmax(1) == labels).float().mean()))
+
+
+def test_personal_tensors_that_privacy_does_not_cover_are_not_registered(tmp_path: Path) -> None:
+    privacy = {"clip_norm": 1.0, "noise_multiplier": 1.0}
+    spec = federated(tmp_path, aggregation="fedavg", personal=["2.*"], privacy=privacy, registered_as="digits")
+    assert ("federate", "registered_as") in [violation.paths[0] for violation in validate_federate(spec)]
 
 
 @pytest.mark.parametrize(("rule", "enough"), [("trimmed_mean", 5), ({"krum": {"byzantine": 2}}, 7)])

@@ -5,7 +5,6 @@ import shutil
 import pyarrow.parquet as pq
 import pytest
 import torch
-from structlog.testing import capture_logs
 
 import ripieno
 from ripieno import Split
@@ -17,12 +16,12 @@ from ripieno.orchestrator.runs.lifecycle.existing_run_detection import SpecMisma
 from ripieno.orchestrator.runs.lifecycle.multi_stage_run import run_chain
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runs.preflight.check_environment import check_splits
 from ripieno.orchestrator.runs.replay.artifact_download import download
 from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runs.replay.weight_verification import replay, replay_all
 from ripieno.orchestrator.runs.simulation import Assumptions, CannotSimulate, simulate_quorums
 from ripieno.orchestrator.runtime.models.previous_stage_artifacts import map_previous_files
-from ripieno.orchestrator.runtime.verb.data_leakage import warn_about_leakage
 from ripieno.orchestrator.runtime.workers.model_loading import open_previous
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.orchestrator.tracking import FinalRecord
@@ -312,9 +311,8 @@ def test_a_run_keeps_its_own_copy_of_the_previous_runs_table(predicted):
 
 def test_lineage_and_the_leakage_check_see_the_data_that_previous_selects(predicted):
     spec = make_spec(predicted, f"{TASKS}:Selective", train=QUICK, previous="run:z-predicted")
-    with capture_logs() as logs:
-        warn_about_leakage(spec, "trained")
-    assert [log["event"] for log in logs] == ["data_leakage"]
+    (found,) = check_splits(spec)
+    assert found.fallback["unscored"] == {spec.task: ["test", "validation"]}
     folder = start(spec, open_pool=open_inline_pool).folder
     shutil.rmtree(predicted / "z-predicted")
     (used,) = describe_datasets(read_run(folder).started, folder, FinalRecord("done", splits=("test",)), WatchedFiles())

@@ -268,9 +268,9 @@ class Overlapping(Digits):
 
 def test_overlap_between_server_and_client_samples_is_detected(tmp_path: Path) -> None:
     task = f"{__name__}:Overlapping"
-    (problem,) = problems(tmp_path, task)
-    assert problem.message == (Mentions("federate.proxy.samples … validation split … split … learn … Task.data"))
-    assert problems(tmp_path, task, aggregation="fedavg") == []
+    for aggregation in ("fedlaw", "fedavg"):
+        (problem,) = problems(tmp_path, task, aggregation=aggregation)
+        assert problem.message == Mentions("data(validation) … training split … allow_overlap")
 
 
 def test_a_missing_start_model_is_rejected(tmp_path: Path) -> None:

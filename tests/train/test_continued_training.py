@@ -13,6 +13,7 @@ from torch.utils.data import Dataset, TensorDataset, random_split
 
 from ripieno import Split, Task
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight.check_environment import check_splits
 from ripieno.orchestrator.runs.preflight.validate_spec import check
 from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
@@ -40,8 +41,6 @@ class Overfitting(Task):
 
 
 class RandomSplit(Overfitting):
-    """The split follows the run's seed."""
-
     def data(self, split: Split) -> Dataset[Any]:
         return random_split(make_rows(100, 0), [50, 25, 25])[list(Split).index(split)]
 
@@ -62,7 +61,7 @@ def run(spec: Spec, name: str | None = None) -> tuple[Outcome, list[str]]:
     with capture_logs() as logs:
         outcome = start(spec, open_pool=open_inline_pool, name=name)
     assert outcome.outcome == "done", outcome.reason
-    return outcome, [log["message"] for log in logs if log["event"] in ("continues_differently", "data_leakage")]
+    return outcome, [log["message"] for log in logs if log["event"] == "continues_differently"]
 
 
 PLATEAU = {"metric": "loss", "patience": 1, "factor": 0.5, "cooldown": 1}
@@ -173,19 +172,20 @@ def test_optimizer_options_may_change_unless_the_state_does_not_fit_them(tmp_pat
 
 
 @pytest.mark.parametrize(
-    ("before", "task", "seed", "named"),
+    ("before", "task", "seed", "is_refused"),
     [
-        ("RandomSplit", "RandomSplit", 1, "validation and test data"),
-        ("RandomSplit", "RandomSplit", 0, None),
-        ("Overfitting", "Overfitting", 1, None),
-        ("TrainedOnTestData", "Overfitting", 0, "run's test data"),
-        ("Overfitting", "TrainedOnTestData", 0, "used as test data"),
+        ("RandomSplit", "RandomSplit", 1, False),
+        ("Overfitting", "Overfitting", 1, False),
+        ("TrainedOnTestData", "Overfitting", 0, True),
+        ("Overfitting", "TrainedOnTestData", 0, False),
     ],
 )
-def test_held_out_samples_that_the_other_run_trains_on_give_a_warning(
-    tmp_path: Path, before: str, task: str, seed: int, named: str | None
+def test_a_run_is_refused_if_the_earlier_one_trained_on_its_test_samples(
+    tmp_path: Path, before: str, task: str, seed: int, is_refused: bool
 ) -> None:
     run(make_spec(tmp_path, before, epochs=0.2), "first")
     for source in ({"start": "run:first"}, {"continues": "first"}):
-        _, warnings = run(make_spec(tmp_path, task, seed, epochs=0.4, **source))
-        assert [named in warning and "first" in warning for warning in warnings] == ([True] if named else [])
+        errors = [found for found in check_splits(make_spec(tmp_path, task, seed, **source)) if not found.fallback]
+        assert ["data(test)" in error.message and "first" in error.message for error in errors] == (
+            [True] if is_refused else []
+        )

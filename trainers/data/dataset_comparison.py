@@ -1,31 +1,23 @@
-"""Comparison of datasets: a fingerprint of the samples and their order, and detection of shared samples."""
+"""Comparison of datasets: a fingerprint of the samples and their order, and their content as bytes."""
 
 from __future__ import annotations
 
 import re
-import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Set
+from dataclasses import fields, is_dataclass
 from hashlib import sha256
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
-from torch.utils.data import Dataset
 
-from ripieno.trainers.data.batch_collation import CPU, load_samples
+from ripieno.trainers.data.batch_collation import CPU
 from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
 
 ADDRESS = re.compile(r" at 0x\w+")  # memory address in a default repr
 SAMPLES = 4  # includes the first and the last
-MAX_COMPARED = 2000
-"""Number of evenly spaced samples of the other dataset that are compared."""
-
-DUPLICATE_TOLERANCE = 0.1
-"""Tolerated fraction of duplicates; most image collections have a few."""
-
-TIME_LIMIT_S = 1.0
-"""Time limit for loading those samples, so that slow decoding does not delay the run."""
+MAX_DEPTH = 8  # of objects within a sample, which may refer to each other
 
 
 def fingerprint_dataset(load_batch: Callable[[Tensor], Any], samples: int, seed: int, within: int = 0) -> float | None:
@@ -79,35 +71,30 @@ def _iterate_leaves(batch: Any) -> Iterator[Any]:
         yield batch
 
 
-def datasets_overlap(probed: Dataset[Any], indices: Tensor, other: Dataset[Any], size: int) -> bool:
-    """Return True if more samples at `indices` (int64 [N]) occur in `other` (of `size` >= 1) than chance explains.
-
-    Returns False if the check is inconclusive: `other` has many duplicates itself, or loading is random or slow.
-    Cost: about one second.
-    """
-    probes = torch.linspace(0, size - 1, min(size, MAX_COMPARED)).long()
-    if min(_time_read(other, index) for index in probes[:10].split(1)) * len(probes) > TIME_LIMIT_S:
-        return False
-    marks = _hash_samples(other, probes)
-    known = set(marks)
-    if len(known) < (1 - DUPLICATE_TOLERANCE) * len(marks):
-        return False
-    found = sum(mark in known for mark in _hash_samples(probed, indices))
-    return found > max(1.0, DUPLICATE_TOLERANCE * len(indices) * len(marks) / size)
-
-
-def _time_read(dataset: Dataset[Any], indices: Tensor) -> float:
-    started_s = time.perf_counter()
-    load_samples(dataset, indices)
-    return time.perf_counter() - started_s
-
-
-def _hash_samples(dataset: Dataset[Any], indices: Tensor) -> list[bytes]:
-    """Hash each sample."""
-    return [sha256(b"".join(map(_to_bytes, tree_leaves(sample)))).digest() for sample in load_samples(dataset, indices)]
-
-
-def _to_bytes(leaf: Any) -> bytes:
-    if isinstance(leaf, Tensor):
-        return leaf.cpu().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
-    return repr(leaf).encode()
+def encode_content(value: Any, depth: int = 0) -> Iterator[bytes]:
+    """Yield a value's content. The `repr` of an array or an image has only a part of it."""
+    if value is None or isinstance(value, str | bytes | int | float):
+        yield f"{value!r},".encode()
+    elif isinstance(value, torch.Tensor):
+        yield f"{value.dtype}{list(value.shape)}".encode()
+        dense = value.detach().cpu().to_dense().reshape(-1).clone(memory_format=torch.contiguous_format)
+        yield dense.view(torch.uint8).numpy().tobytes()
+    elif isinstance(value, list | tuple):
+        yield b"["
+        for item in value:
+            yield from encode_content(item, depth)
+        yield b"]"
+    elif isinstance(value, Mapping):
+        yield from encode_content(list(value.items()), depth)
+    elif isinstance(value, Set):
+        yield from encode_content(sorted(value, key=repr), depth)
+    elif hasattr(value, "__array__") or hasattr(value, "__array_interface__"):
+        array = np.asarray(value)
+        yield f"{array.dtype}{list(array.shape)}".encode()
+        yield from encode_content(array.tolist(), depth) if array.dtype.hasobject else [array.tobytes()]
+    elif depth < MAX_DEPTH and is_dataclass(value):
+        yield from encode_content([getattr(value, field.name) for field in fields(value)], depth + 1)
+    elif depth < MAX_DEPTH and not callable(value) and getattr(value, "__dict__", None):
+        yield from encode_content(vars(value), depth + 1)
+    else:
+        yield ADDRESS.sub("", repr(value)).encode()

@@ -1,4 +1,4 @@
-"""The samples of a federated server's proxy set, and the weights that give them their split's class shares."""
+"""The samples of a federated server's proxy set, their weights, and the samples that remain for scoring."""
 
 from __future__ import annotations
 
@@ -7,8 +7,12 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
+from ripieno.trainers.rng_seeding import derive_seed
+
 MAX_REPEATS = 20
 """Bound on the cost of evaluating weighted samples, in passes over them."""
+
+DEFAULT_SAMPLES = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,3 +71,45 @@ def weigh_samples(indices: Tensor, labels: Tensor, training_classes: set[int]) -
     drawn, order = classes[indices].sort(stable=True)
     weights = sizes[drawn].double() / drawn.bincount()[drawn]
     return ProxySamples(indices[order], labels[indices[order]], weights, missing, majority)
+
+
+def sample_balanced(labels: Tensor, samples: int, seed: int) -> Tensor:
+    """Draw `samples` >= 1 class-balanced indices (int64, ascending), or all if there are no more.
+
+    Class counts differ by at most one. If a class has too few samples, the others make up the difference evenly.
+    `labels` is int64 [N].
+    """
+    indices, _ = _deal_classes(labels, derive_seed(seed, "balanced", samples))
+    return indices[:samples].sort().values
+
+
+def reserve_proxy(labels: Tensor, samples: int, seed: int) -> tuple[Tensor, Tensor]:
+    """Return the indices of a class-balanced proxy set, and of all samples that must not be scored. Both ascend.
+
+    The proxy set takes at most half of the split and of each class, rounded up. Since it favors rare classes, further
+    samples of the others are set aside, so that the rest keeps the split's class shares. Both results are contained
+    in those for more `samples`.
+    """
+    indices, ranks = _deal_classes(labels, derive_seed(seed, "balanced", DEFAULT_SAMPLES))
+    _, classes, counts = labels[indices].unique(return_inverse=True, return_counts=True)
+    sizes = counts[classes]
+    is_drawn = 2 * ranks < sizes
+    is_drawn &= is_drawn.cumsum(0) <= min(samples, (len(labels) + 1) // 2)
+    shares = ((ranks + 1).double() / sizes)[is_drawn & (sizes > 1)]
+    share = min(0.5, float(shares.max())) if len(shares) else 0.0
+    is_reserved = is_drawn | ((ranks + 1).double() / sizes <= share)
+    return indices[is_drawn].sort().values, indices[is_reserved].sort().values
+
+
+def _deal_classes(labels: Tensor, seed: int) -> tuple[Tensor, Tensor]:
+    """Return all indices in a random order in which the classes take turns, and the turn of each."""
+    generator = torch.Generator().manual_seed(seed)
+    shuffled = torch.randperm(len(labels), generator=generator)
+    classes, positions = torch.unique(labels[shuffled], return_inverse=True)
+    class_order = torch.randperm(len(classes), generator=generator)  # order of the classes in each turn
+    turns = torch.empty_like(positions)
+    for number in range(len(classes)):
+        members = positions == number
+        turns[members] = torch.arange(int(members.sum()))
+    order = torch.argsort(turns * len(classes) + class_order[positions])
+    return shuffled[order], turns[order]

@@ -137,6 +137,9 @@ class _DryRun:
         for split, indices in checked if not (self.findings or self.is_large) else ():
             with self._record_errors(FindingTopic.TASK):
                 require_no_hidden_state(self.context, pair, split, indices)
+        if not self.findings:
+            with self._record_errors(FindingTopic.TASK), self.context.evaluation_mode():
+                model_and_data_checks.check_model_calls(self.context, self.plan, pair.used, self.metrics)
         if self.plan.optimizers and not self.findings:
             with self._record_errors(FindingTopic.TASK):
                 check_hooks(self.context, self.plan, pair, self.gradient_samples)

@@ -22,7 +22,7 @@ from ripieno.trainers.operations.federate.own_client_training import (
     run_own_update,
     with_own_training,
 )
-from ripieno.trainers.operations.federate.personalization import with_personal_parameters
+from ripieno.trainers.operations.federate.personalization import average_personal, with_personal_parameters
 from ripieno.trainers.operations.federate.secure_aggregation import (
     compute_secure_sum,
     generate_keys,
@@ -91,6 +91,7 @@ KINDS: Mapping[str, Kind] = {
     "local_updates": run_local_updates,
     "mean_update": run_mean_update,
     "merge": merge_models,
+    "average_personal": average_personal,
     "partition": describe_partition,
     "predict": predict,
     "predict_rows": predict_rows,

@@ -9,16 +9,21 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 import torch
+from torch import nn
 
+from ripieno._shared import behaviors
+from ripieno.trainers.data.dataset_interface import read_raw_targets
 from ripieno.trainers.data.prediction_inputs import load_new_files
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.operations.weight_and_optimizer_initialization import initialize
+from ripieno.trainers.tabular_files.path_resolution import ENCODING
 from ripieno.trainers.tabular_files.prediction_table import INDEX, encode_table, make_table
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.default_prediction_columns import Targets, prediction_mode
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.divided_evaluation import require_independent_predictions
+from ripieno.trainers.training.prediction_checks import find_prediction_inverse, require_predictable
 from ripieno.trainers.training.worker_context import Context, SingleItemCache
 
 TRIED_SAMPLES = 2
@@ -39,6 +44,7 @@ class PredictRowsParams(msgspec.Struct, frozen=True):
     start: int = 0
     count: int = 0
     format: str = "parquet"
+    encoding: str = ENCODING
 
 
 class _Source:
@@ -47,10 +53,13 @@ class _Source:
     def __init__(self, request: PredictRowsParams, context: Context) -> None:
         self.task, self.split, self.kept = context.task, request.split, pa.table({})
         self.caches: dict[str, Any] = {}
+        self._is_checked = not behaviors.restores_target_units(context.task._compute.behavior)
         if request.files:
             with context.for_work(0).randomness():
-                dataset, self.kept = load_new_files(context.task, request.files, request.keep, request.format)
-            self.caches = {"_datasets": {self.split: dataset}, "_loaders": {}, "_fingerprints": {}}
+                dataset, self.kept = load_new_files(
+                    context.task, request.files, request.keep, request.format, request.encoding
+                )
+            self.caches = {"_datasets": {self.split: dataset}, "_scored": {}, "_loaders": {}, "_fingerprints": {}}
         context = self.enter(context)
         dataset, self.samples = context.dataset(self.split), context.samples(self.split)
         name = ", ".join(request.files) or f"{type(context.task).__name__}.data({self.split})"
@@ -71,10 +80,19 @@ class _Source:
     def enter(self, context: Context) -> Context:
         return replace(context, **self.caches)
 
+    def _check(self, context: Context, module: nn.Module) -> None:
+        """Refuse predictions that would skip a transform, and find the conversion to the targets' own units."""
+        with context.for_work(0).evaluation_mode():
+            require_predictable(context, module.eval())
+            self.targets = self.targets._replace(inverse=find_prediction_inverse(context, module))
+        self._is_checked = True
+
     def predict(self, request: PredictRowsParams, context: Context) -> Any:
         """Return the rows of the loaded model. Random numbers depend on the part, and not on the work item."""
-        context = self.enter(context).for_work(request.start)
         module = context.model(request.model).module
+        if not self._is_checked:
+            self._check(context, module)
+        context = self.enter(context).for_work(request.start)
         span, tables = context.span(self.split, request.start, request.count), []
         indices = torch.arange(span.start, span.stop)
         with context.evaluation_mode(), prediction_mode(context.task, self.targets):
@@ -88,6 +106,13 @@ class _Source:
             for size, batch in context.batches(self.split, indices):
                 tables.append(make_table(predict(batch), size))
         table = pa.concat_tables(tables, promote_options="permissive").add_column(0, INDEX, pa.array(indices.numpy()))
+        raw = read_raw_targets(context.dataset(self.split), indices) if self.targets.inverse else None
+        if raw is not None and (position := table.schema.get_field_index("target")) >= 0:
+            table = table.set_column(
+                position,
+                "target",
+                make_table({"target": raw.squeeze(-1) if raw.dim() > 1 else raw}, len(raw))["target"],
+            )
         for position, name in enumerate(self.kept.column_names, start=1):
             column = self.kept[name].slice(span.start, len(span))
             while name in table.column_names:
@@ -101,7 +126,7 @@ _sources: SingleItemCache[_Source] = SingleItemCache()
 
 def _open_source(request: PredictRowsParams, context: Context) -> _Source:
     # The source keeps its task alive, so the id stays unique.
-    key = id(context.task), request.split, request.files, request.keep, request.format
+    key = id(context.task), request.split, request.files, request.keep, request.format, request.encoding
     return _sources.get(key, lambda: _Source(request, context))
 
 

@@ -8,7 +8,6 @@ from typing import Any
 import torch
 from torch import nn
 
-from ripieno._shared import behaviors
 from ripieno.trainers.data.dataset_interface import describe_dataset, unwrap_subsets
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.model_interface import TARGET_TRANSFORM, find_differences
@@ -44,6 +43,13 @@ def require_servable(context: Context, module: nn.Module) -> None:
         raise DataInvalid(*problem.split(": ", 1))
 
 
+def require_predictable(context: Context, module: nn.Module) -> None:
+    """Raise DataInvalid if `predict` would prepare the model's inputs in another way than its training did."""
+    if not has_custom_predict(context.task, module):
+        require_plain_inputs(context, module, "predict")
+    _require_trained_preprocessing(context)
+
+
 def require_plain_inputs(context: Context, module: nn.Module, skipped_by: str, *, only_pairs: bool = False) -> None:
     """Raise DataInvalid if the loss transforms the model's inputs, and `Task.metrics` does not show that to others.
 
@@ -67,7 +73,7 @@ def require_plain_inputs(context: Context, module: nn.Module, skipped_by: str, *
         )
 
 
-def require_trained_preprocessing(context: Context) -> None:
+def _require_trained_preprocessing(context: Context) -> None:
     """Raise DataInvalid if the task prepares inputs in another way than that with which its model was trained."""
     task, trained = context.task, context.task._trained
     if isinstance(task, HuggingFaceTask):
@@ -98,7 +104,7 @@ def find_prediction_inverse(context: Context, module: nn.Module) -> list[Any]:
         DataInvalid: The outputs are in other units than the targets, and cannot be converted.
     """
     task, trained = context.task, context.task._trained
-    if not behaviors.restores_target_units(task._compute.behavior) or has_custom_predict(task, module):
+    if has_custom_predict(task, module):
         return []
     if isinstance(task, HuggingFaceTask) or (trained.task and trained.kind != "table"):
         return []

@@ -26,7 +26,8 @@ from ripieno.trainers.data.class_labels import list_classes, read_labels
 from ripieno.trainers.data.client_partition import ClientIndices, Partition, partition_dataset
 from ripieno.trainers.data.dataset_comparison import fingerprint_dataset
 from ripieno.trainers.data.dataset_interface import conform_dataset
-from ripieno.trainers.data.proxy_sampling import ProxySamples, weigh_samples
+from ripieno.trainers.data.proxy_sampling import ProxySamples, reserve_proxy, sample_balanced, weigh_samples
+from ripieno.trainers.data.scored_samples import read_strata, select_scored
 from ripieno.trainers.data.sharded_dataset import count_random_access
 from ripieno.trainers.errors import LabelsMissing, SamplesMissing
 from ripieno.trainers.mixed_precision import autocast
@@ -168,8 +169,10 @@ class Context:
     _keepable: set[str] = field(default_factory=set)
     _steppers: SingleItemCache[Stepper] = field(default_factory=SingleItemCache)
     _schedules: SingleItemCache[Schedule] = field(default_factory=SingleItemCache)
+    _has_whole_splits: bool = False
     _datasets: dict[Split, Dataset[Any]] = field(default_factory=dict)
-    _loaders: dict[Split, BatchLoader] = field(default_factory=dict)
+    _scored: dict[Split, Dataset[Any]] = field(default_factory=dict)
+    _loaders: dict[tuple[Split, int], BatchLoader] = field(default_factory=dict)
     _steps: _Steps = field(default_factory=_Steps)
     _orders: tuple[SingleItemCache[Tensor], SingleItemCache[Tensor]] = field(
         default_factory=lambda: (SingleItemCache(), SingleItemCache())
@@ -195,8 +198,12 @@ class Context:
         return replace(self, device=device, division=self.division.copy_settings(), **caches)
 
     def with_seed(self, seed: int) -> Context:
-        """Return a context with another seed. Datasets and frozen parameters still use the run's seed."""
+        """Return a context with another seed. Datasets keep theirs, and frozen parameters the run's."""
         return replace(self, seed=seed, _run_seed=self.run_seed)
+
+    def with_whole_splits(self) -> Context:
+        """Return a context whose splits include the samples that are not scored, such as the proxy set."""
+        return replace(self, _has_whole_splits=True, _fingerprints={})
 
     @property
     def run_seed(self) -> int:
@@ -393,26 +400,29 @@ class Context:
         """Return the class of each sample, int64 [samples]. Raises LabelsMissing; see `read_labels`."""
         return read_labels(self.dataset(split))
 
-    def balanced(self, split: Split, samples: int) -> Tensor:
-        """Return the indices of a seeded subset of a split, class-balanced if the split has labels."""
-        return self.draw_proxy(split, samples).indices
-
     def draw_proxy(self, split: Split, samples: int, balanced: bool = True, simulated: bool = False) -> ProxySamples:
         """Draw a seeded subset of a split, class-balanced if the split has labels. The last result is cached.
 
         Unless `balanced`, it is weighted to follow the split. The training labels are read only if `simulated`.
+        The indices are those of the whole split.
         """
+        data, options = self.whole_dataset(split), self.task._compute.splits
 
         def draw() -> ProxySamples:
-            labels, known = torch.zeros(self.samples(split), dtype=torch.int64), set[int]()
+            labels, known = torch.zeros(self.with_whole_splits().samples(split), dtype=torch.int64), set[int]()
             with suppress(LabelsMissing):
-                labels = read_labels(self.dataset(split), binary=not balanced)
+                labels = read_labels(data, binary=not balanced)
                 if simulated:
                     train = self.dataset(Split.TRAIN)
                     known = list_classes(train, count_random_access(train))
                 elif labels.unique().tolist() in ([0], [1]):
                     known = {0, 1}
-            drawn = weigh_samples(indices := sample_balanced(labels, samples, self.seed), labels, known)
+            if split is Split.VALIDATION and options.proxy_samples:
+                strata = read_strata(data) if balanced else labels
+                indices, _ = reserve_proxy(strata, min(samples, options.proxy_samples), options.seed or 0)
+            else:
+                indices = sample_balanced(labels, samples, self.seed)
+            drawn = weigh_samples(indices, labels, known)
             return ProxySamples(indices, labels[indices], None, drawn.missing) if balanced else drawn
 
         return self._proxies.get((self.seed, split, samples, balanced, simulated), draw)
@@ -481,10 +491,10 @@ class Context:
         return move_batch(self._get_loader(split).load(indices, seed), self.device)
 
     def _get_loader(self, split: Split) -> BatchLoader:
-        if split not in self._loaders:
-            options = self.task._compute.loader
-            self._loaders[split] = BatchLoader(self.dataset(split), self._get_collate(split), self.device, options)
-        return self._loaders[split]
+        data = self.dataset(split)
+        if (key := (split, id(data))) not in self._loaders:
+            self._loaders[key] = BatchLoader(data, self._get_collate(split), self.device, self.task._compute.loader)
+        return self._loaders[key]
 
     @property
     def collate(self) -> Collate:
@@ -542,9 +552,18 @@ class Context:
             yield
 
     def dataset(self, split: Split) -> Dataset[Any]:
+        """Return a split. Validation and test have only the samples that may score a model. Raises ClassesDiffer."""
+        if self._has_whole_splits:
+            return self.whole_dataset(split)
+        if split not in self._scored:
+            self._scored[split] = select_scored(Split(split), self.whole_dataset, self.task._compute.splits)
+        return self._scored[split]
+
+    def whole_dataset(self, split: Split) -> Dataset[Any]:
         """Return the cached result of `Task.data`. Raises ClassesDiffer."""
         if split not in self._datasets:
-            with seed_shared_rngs(self.run_seed, self.device):
+            seed = self.task._compute.splits.seed
+            with seed_shared_rngs(self.run_seed if seed is None else seed, self.device):
                 data = conform_dataset(self.task, self.task.data(split))
             self._require_same_classes({**self._datasets, split: data})
             self._datasets[split] = data
@@ -566,21 +585,3 @@ def _build_state(task: Task, arguments: Mapping[str, Any], seed: int, device: to
 
 def _make_cache_key(settings: Mapping[str, Any]) -> str:
     return _encode_key(settings)
-
-
-def sample_balanced(labels: Tensor, samples: int, seed: int) -> Tensor:
-    """Draw `samples` >= 1 class-balanced indices (int64, ascending), or all if there are no more.
-
-    Class counts differ by at most one. If a class has too few samples, the others make up the difference evenly.
-    `labels` is int64 [N].
-    """
-    generator = torch.Generator().manual_seed(derive_seed(seed, "balanced", samples))
-    shuffled = torch.randperm(len(labels), generator=generator)
-    classes, positions = torch.unique(labels[shuffled], return_inverse=True)
-    class_order = torch.randperm(len(classes), generator=generator)  # order of the classes in each round-robin pass
-    passes = torch.empty_like(positions)
-    for number in range(len(classes)):
-        members = positions == number
-        passes[members] = torch.arange(int(members.sum()))
-    order = torch.argsort(passes * len(classes) + class_order[positions])
-    return shuffled[order[:samples]].sort().values

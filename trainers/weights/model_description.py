@@ -20,8 +20,8 @@ from ripieno.trainers.weights.privacy_loss_metadata import PrivacyRecord
 
 INTERFACE_FILE = "ripieno.json"  # also in `standalone_predictor`, which imports torch and nothing of Ripieno
 
-TASK, ARGUMENTS, LABELS, INTERFACE, BASE, PRIVACY = KEYS = tuple(
-    f"ripieno.{name}" for name in ("task", "model", "labels", "interface", "base", "privacy")
+TASK, ARGUMENTS, LABELS, INTERFACE, BASE, PRIVACY, SPLITS = KEYS = tuple(
+    f"ripieno.{name}" for name in ("task", "model", "labels", "interface", "base", "privacy", "splits")
 )
 """The keys in a safetensors file's metadata. All values but the task are JSON."""
 
@@ -35,6 +35,7 @@ class ModelDescription(msgspec.Struct, frozen=True):
         labels: `HuggingFaceTask.label_config`.
         base: The checkpoint with the tensors that a peft model's file omits.
         other: The remaining metadata, such as the first name of each tied tensor.
+        splits: The seed of `Task.data`, and the size of the largest proxy set that the model was trained on.
     """
 
     task: str = ""
@@ -44,6 +45,7 @@ class ModelDescription(msgspec.Struct, frozen=True):
     base: BaseReference | None = None
     privacy: PrivacyRecord | None = None
     other: dict[str, str] = {}
+    splits: tuple[int, int] | None = None
 
     def to_metadata(self) -> dict[str, str]:
         """Return the metadata of a safetensors file."""
@@ -54,6 +56,7 @@ class ModelDescription(msgspec.Struct, frozen=True):
             TASK: self.task,
             ARGUMENTS: "" if self.arguments is None else json.dumps(self.arguments, sort_keys=True),
             PRIVACY: msgspec.json.encode(self.privacy).decode() if self.privacy and self.privacy.is_private else "",
+            SPLITS: json.dumps(self.splits) if self.splits else "",
         }
         return self.other | {key: value for key, value in fields.items() if value}
 
@@ -98,7 +101,8 @@ def parse_description(metadata: Mapping[str, str]) -> ModelDescription:
     base = msgspec.json.decode(metadata.get(BASE, "null"), type=BaseReference | None)
     other = {key: value for key, value in sorted(metadata.items()) if key not in KEYS}
     privacy = PrivacyRecord.from_json(metadata.get(PRIVACY, ""))
-    return ModelDescription(metadata.get(TASK, ""), arguments, labels, interface, base, privacy, other)
+    splits = msgspec.json.decode(metadata.get(SPLITS, "null"), type=tuple[int, int] | None)
+    return ModelDescription(metadata.get(TASK, ""), arguments, labels, interface, base, privacy, other, splits)
 
 
 def _read_folder(folder: Path) -> ModelInterface:

@@ -140,6 +140,11 @@ class RunFolder:
         return self.path / "example.safetensors"
 
     @property
+    def trained_samples(self) -> Path:
+        """Hashes of the samples that the model and its ancestors were trained on; see `model_ancestry`."""
+        return self.path / "trained_samples.json"
+
+    @property
     def rejection_log(self) -> Path:
         """The log of rejected connections; see `RejectionLog`."""
         return self.path / "turned_away.json"

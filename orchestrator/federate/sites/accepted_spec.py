@@ -43,6 +43,7 @@ SPEC_KEYS = {
     "rule": "federate.aggregation",
     "progress": "federate.rounds",
     "clients": "federate.workers",
+    "splits.seed": "data_seed",
     "split": "federate.evaluate_clients.split",
     "hooks.batch_size": "federate.local.batch_size or micro_batch_size",
 }

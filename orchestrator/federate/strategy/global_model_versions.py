@@ -35,12 +35,14 @@ from ripieno.orchestrator.runtime.strategy.worker_operation_request import START
 from ripieno.orchestrator.train.strategy.early_stopping import BestVersion
 
 MAX_EMPTY_VERSIONS = 3  # consecutive versions without a usable update that end the run
+AVERAGE_PERSONAL, CLIENTS_PER_AVERAGE = "average_personal", 64
 
 
 class Phase(StrEnum):
     BEGIN = "begin"  # initialize the weights and the partition
     OPEN = "open"  # clients train
     VALIDATE = "validate"  # training waits, because `keep_best` must not skip a validation
+    AVERAGE = "average"  # give the last version the mean of the personal tensors
     TEST = "test"  # evaluate the last version on the server's data
     DONE = "done"
 
@@ -76,6 +78,7 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
         client_metrics: The names of the metrics that clients have reported.
         trained: With `counts_trained`, the clients that have contributed an update.
         selection: With `keep_best`, the best version. It replaces `weights` before the final evaluation.
+        averaged: The number of clients whose personal tensors are in the mean, or have been requested for it.
     """
 
     phase: Phase = Phase.BEGIN
@@ -96,6 +99,7 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
     weighting: ClientWeighting = field(default_factory=ClientWeighting)
     trained: dict[str, None] | UnsetType = UNSET
     selection: Selection | UnsetType = UNSET
+    averaged: int | UnsetType = UNSET
 
     def take_requests(
         self, settings: FederationSettings, sites: Set[str] = frozenset(), own: Mapping[str, Ref] = {}
@@ -111,6 +115,10 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
                 yield WorkRequest("partition", {}, params, Place(role=AGGREGATOR), Counts.REQUIRED)
         if self.phase is Phase.VALIDATE and self.evaluation is None:
             self._continue_selection(settings)
+        if self.phase is Phase.AVERAGE and not self.missing:
+            yield from self._continue_average(settings, own)
+        if self.phase is Phase.TEST and self.final is None:
+            self._start_final_evaluation(settings)
         if self.evaluation is not None:
             yield from (part._replace(place=settings.model_place) for part in self.evaluation.take_requests())
         if self.final is not None:
@@ -127,6 +135,10 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
             return self._handle_evaluation(completed)
         if completed.work.kind == EVALUATE_CLIENT:
             return self._handle_client_evaluation(completed)
+        if completed.work.kind == AVERAGE_PERSONAL:
+            self.weights, self.missing = completed.result.outputs["weights"], 0
+            self.phase = Phase.TEST if completed.work.params["last"] else Phase.AVERAGE
+            return ()
         if completed.work.kind == "init":
             self.weights = completed.result.outputs["weights"]
             self.samples = read_split_sizes(completed)
@@ -162,6 +174,8 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
             self.selection = self.selection or Selection(*settings.keep_best)
             self.selection.is_ending = is_last
             self.phase = Phase.VALIDATE
+        elif settings.averages_personal:  # until then, the global model has no trained values of them to evaluate
+            self.phase = Phase.AVERAGE if is_last else self.phase
         elif is_last:
             self._start_final_evaluation(settings)
         elif is_due and self.evaluation is None and self.samples["validation"]:
@@ -177,6 +191,17 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
         else:
             self.weights = self.selection.best.weights or self.weights
             self._start_final_evaluation(settings)
+
+    def _continue_average(self, settings: FederationSettings, own: Mapping[str, Ref]) -> Iterator[WorkRequest]:
+        """Add the next clients to the mean. Few at a time, since all of them may not fit in memory."""
+        count = self.averaged or 0
+        if not (clients := sorted(own)[count : count + CLIENTS_PER_AVERAGE]):
+            self.phase = Phase.TEST
+            return
+        self.averaged, self.missing = count + len(clients), 1
+        inputs = {"weights": self.weights, **{f"own.{client}": own[client] for client in clients}}
+        params: dict[str, Json] = {"personal": settings.personal, "count": count, "last": self.averaged == len(own)}
+        yield WorkRequest(AVERAGE_PERSONAL, inputs, params, settings.model_place, Counts.REQUIRED)
 
     def _start_validation(self) -> None:
         self.evaluation = Evaluation("validation", self.number, self.weights, self.samples["validation"])

@@ -103,6 +103,7 @@ class FederationSettings:
         compression: Codec for updates: {"name", options…}, see `trainers.gradient_compression`; None for none.
         draw: Sampling of simulated clients.
         personal: Patterns of the parameters that stay on clients; see `trainers.operations.federate.personalization`.
+        averages_personal: The final model gets their mean.
         group_size: Simulated clients trained in one work item, >= 1.
         summed: Such a group returns only the sum of its weights, which is all that the rule needs.
         remote_groups: If workers are on other hosts, split a round into this many groups that each upload only their
@@ -145,6 +146,7 @@ class FederationSettings:
     compression: Mapping[str, Json] | None = None
     draw: ClientSampling = field(default_factory=ClientSampling)
     personal: Sequence[str] = ()
+    averages_personal: bool = False
     group_size: int = 1
     summed: bool = False
     remote_groups: int = 0

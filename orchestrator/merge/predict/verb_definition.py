@@ -35,6 +35,8 @@ def _encode_source(predict: Predict) -> dict[str, Any]:
     source = predict.model_dump(include={"split", "files", "keep"})
     if predict.format != "parquet":  # stored runs do not have the key
         source["format"] = predict.format
+    if predict.encoding != Predict.model_fields["encoding"].default:
+        source["encoding"] = predict.encoding
     return source
 
 

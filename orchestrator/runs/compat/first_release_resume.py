@@ -53,8 +53,9 @@ def plan_remainder(run: RecordedRun, read_started: Callable[[RunFolder], Recorde
     """
     add_import_paths(*run.started.paths)
     spec = _plan_chain(run, read_started) if run.spec.then else _plan_run(run)
+    splits = {"data_seed": run.spec.seed, "allow_overlap": True}
     return spec.model_copy(
-        update={"state": str(run.files.state), "resources": run.spec.resources, "behavior": BEHAVIOR}
+        update={"state": str(run.files.state), "resources": run.spec.resources, "behavior": BEHAVIOR, **splits}
     )
 
 

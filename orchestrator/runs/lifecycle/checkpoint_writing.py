@@ -66,13 +66,17 @@ class ModelWriter:
         """Return the pieces of a safetensors file with the model's description as its metadata."""
         from ripieno.trainers.operations.model_file_export import describe_weights, fill_template
 
-        if self._executor.spec.flower is not None:  # the weights are the project's own named arrays
+        spec = self._executor.spec
+        if spec.flower is not None:  # the weights are the project's own named arrays
             return _encode(weights, {})
         params = {"model": arguments, "omit_base": omit_base, **describe_weights(weights)}
         if self._template is None or self._template[0] != params:
             self._template = params, self._request("describe_model", params, "template")
         state, metadata = fill_template(self._template[1], weights)
-        description = ModelDescription(self._executor.spec.task, {**strip_freeze_patterns(arguments)}, other=metadata)
+        splits = None
+        if behaviors.keeps_samples_held_out(spec.behavior):
+            splits = spec.seed_of_data, max(spec.splits.proxy_samples, spec.held_out.proxy_samples)
+        description = ModelDescription(spec.task, {**strip_freeze_patterns(arguments)}, other=metadata, splits=splits)
         return _encode(state, description.to_metadata())
 
     def save_example(self, model: Model, weights_sha256: str, file: Path) -> str:

@@ -43,7 +43,7 @@ from ripieno.orchestrator.runs.location.choices import Location
 from ripieno.orchestrator.runs.location.decision import choose_location
 from ripieno.orchestrator.runs.location.entry_points import STORED_RUN, Call
 from ripieno.orchestrator.runs.preflight import check
-from ripieno.orchestrator.runs.preflight.check_environment import check_user_code, check_without_task
+from ripieno.orchestrator.runs.preflight.check_environment import check_splits, check_user_code, check_without_task
 from ripieno.orchestrator.runs.preflight.validate_spec import SpecInput
 from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runs.verb_registry import get_verb
@@ -109,18 +109,20 @@ def check_for_debugging(spec_input: SpecInput) -> Spec:
 
 def _check_without_dry_run(spec: Spec) -> Sequence[Violation]:
     """Check the spec's inputs. Make a silent dry run only to choose the metric, or what the task decides."""
+    from ripieno.orchestrator.runs.preflight.check_held_out import OVERLAP
+
     stages = [preview_stage(spec, number) for number in range(len(spec.then) + 1)]
     has_natural_clients = any(stage.federate and stage.federate.partition.natural for stage in stages)
     asks_task = has_natural_clients or any(map(_has_own_settings, stages))
     plans = filter(None, (get_verb(stage).dry_run(stage) for stage in stages))
     chosen = (metric for plan in plans for _, metric in plan.metrics)
-    if all("metric" in metric.model_fields_set for metric in chosen) and not asks_task:
-        return check_without_task(spec)
     with patch("sys.breakpointhook"), redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
+        if all("metric" in metric.model_fields_set for metric in chosen) and not asks_task:
+            return [*check_without_task(spec), *check_splits(spec)]
         found = check_user_code(spec)
         if asks_task:  # errors of the task's code are left for the debugger
             return [violation for violation in found if violation.paths[0][-1] not in ("task", "model")]
-        return [*check_without_task(spec), *(violation for violation in found if violation.fallback)]
+        return [*check_without_task(spec), *(each for each in found if each.fallback or each.paths[0] == OVERLAP)]
 
 
 def _has_own_settings(stage: Spec) -> bool:

@@ -29,16 +29,16 @@ from ripieno.orchestrator.spec.stored_spec_loading import restore_search_default
 MAX_KEYS_SHOWN = 5
 """Maximum number of differing spec keys listed in an error."""
 
-MUTABLE_KEYS = ("state", "resources", "environment", "threads", "behavior")
+MUTABLE_KEYS = ("state", "resources", "environment", "threads", "behavior", "held_out", "allow_overlap")
 """Spec keys that may differ on resume, beside those that only affect memory.
 
 The state folder, resources and environment may change. A resumed run keeps its original thread count, which preserves
-bit-exact results, and its behavior version.
+bit-exact results, its behavior version and its splits.
 """
 
 STARTUP_FILES = frozenset(
     {"spec.json", "spec.json.tmp", "code", "journal", "kept", "snapshots", "values", "resubmission.json", "backup.json"}
-    | {".spilled"}
+    | {".spilled", "trained_samples.json", "trained_samples.json.tmp"}
 )
 """Files that a run folder may contain before the first journal record is written."""
 

@@ -29,6 +29,7 @@ from ripieno.orchestrator.tracking.failure_tags import make_failure_tags
 from ripieno.orchestrator.tracking.tracking_outcome import apply_report
 
 TRACKER_TIMEOUT_S = 60.0  # time allowed for logging the model and final metrics
+UNSCORED = "Task.data({split}) returns training samples. To score them all the same, set allow_overlap: true"
 
 _log = structlog.get_logger()
 
@@ -129,6 +130,7 @@ def _build_outcome(
             *warnings,
             *losses,
             *describe_selection_metrics(run.spec),
+            *(("not scored", UNSCORED.format(split=split)) for split in run.spec.splits.unscored),
             *ending.results.rows,
             *(("steered", text) for text in ending.orders),
             *ending.missing,

@@ -173,6 +173,7 @@ def _run_stages(
 
 def _build_stage_spec(spec: Spec, number: int, before: Sequence[Outcome]) -> Spec:
     """Build the spec of stage `number` (from 0), including its initial model and that model's arguments."""
+    spec = spec.model_copy(update={"held_out": spec.held_out.end_at(number)})
     if not number:
         return spec.model_copy(update={"then": []})
     assert before[-1].model_file is not None

@@ -21,6 +21,7 @@ from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.errors import RunExists, RunExistsInStorage
 from ripieno.orchestrator.runs.lifecycle.existing_run_detection import clean_up_failed_start, has_started
 from ripieno.orchestrator.runs.replay.restore_backup import has_backup
+from ripieno.orchestrator.runtime.models.model_ancestry import save_trained_samples
 from ripieno.orchestrator.runtime.summary.model_hash_verification import are_models_unchanged
 from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
@@ -48,6 +49,7 @@ def create_run_folder(spec: Spec, name: str | None, *, is_stage: bool = False) -
         raise RunExists(files.run, str(files.path)) from None
     with clean_up_failed_start(files):
         write_durably(files.spec, [spec.model_dump_json(indent=2).encode(), b"\n"])
+        save_trained_samples(spec, files)
     return files
 
 

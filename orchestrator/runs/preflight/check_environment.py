@@ -123,8 +123,25 @@ def check_without_task(spec: Spec) -> Sequence[Violation]:
     return [*_check_stages(spec, loads_task=False)]
 
 
+def check_splits(spec: Spec) -> Sequence[Violation]:
+    """Run only the check of the held-out samples, for the tasks that can be loaded."""
+    from ripieno.orchestrator.runs.preflight.check_held_out import check_held_out, inherit_splits
+    from ripieno.orchestrator.runtime.models.previous_stage_artifacts import load_task_with_previous
+    from ripieno.orchestrator.runtime.user_code.working_directory import isolate_user_code
+    from ripieno.trainers import Context
+
+    spec, contexts = inherit_splits(spec), dict[str, Context]()
+    with isolate_user_code():
+        for stage in (preview_stage(spec, number) for number in range(len(spec.then) + 1)):
+            if stage.task not in contexts:
+                with suppress(Exception, SystemExit):  # the run raises it again
+                    contexts[stage.task] = Context(load_task_with_previous(stage, compute=stage.compute), stage.seed)
+        return [*check_held_out(spec, contexts)]
+
+
 def _check_stages(spec: Spec, *, use_gpu: bool = False, loads_task: bool = True) -> Iterator[Violation]:
     """Check every stage. The dry run follows only if all tasks load and accept their model arguments."""
+    from ripieno.orchestrator.runs.preflight.check_held_out import check_held_out, inherit_splits
     from ripieno.orchestrator.runs.preflight.check_step_hooks import check_sparse_sources
     from ripieno.orchestrator.runs.preflight.check_yaml_booleans import check_booleans
     from ripieno.orchestrator.runs.preflight.dry_run import dry_run_stages
@@ -138,6 +155,7 @@ def _check_stages(spec: Spec, *, use_gpu: bool = False, loads_task: bool = True)
     except BadInput as error:
         yield reject(("previous",), f"{str(error).rstrip('.')}.")
         return
+    spec = inherit_splits(spec) if loads_task else spec
     contexts: dict[str, Context | None] = {}
     skips_dry_run = False
     for number in range(len(spec.then) + 1):
@@ -190,6 +208,8 @@ def _check_stages(spec: Spec, *, use_gpu: bool = False, loads_task: bool = True)
             message = f"{format_keys(prefix)}.{found.message}" if prefix else found.message
             yield Violation(tuple((*prefix, *keys) if keys != ("task",) else keys for keys in found.paths), message)
     loaded = {task: context for task, context in contexts.items() if context is not None}
+    if loaded:
+        yield from check_held_out(spec, loaded)
     if len(loaded) == len(contexts) and not skips_dry_run:
         yield from dry_run_stages(spec, loaded, find_accelerator() if use_gpu else None)
 

@@ -81,7 +81,7 @@ def _find_optimizer(name: str) -> Callable[..., Any]:
 
 
 def _check_space(task: Task, search: Search, federate: Federate | None) -> Iterator[Violation]:
-    values = [
+    values: list[tuple[Keys, str, object]] = [
         (("search", "space", *keys), parameter.name, option.value)
         for keys, parameter in walk_parameters(read_space(search.space)[0])
         if isinstance(parameter.domain, Choice)
@@ -95,7 +95,7 @@ def _check_space(task: Task, search: Search, federate: Federate | None) -> Itera
         optimizers["federate.server_optimizer"] = federate.server_optimizer
     receivers: dict[str, list[Callable[..., Any]]] = {"model": [task.model]}
     for path, optimizer in optimizers.items():
-        names = [value for _, name, value in values if name == f"{path}.name"] or [optimizer and optimizer.name]
+        names = [value for _, name, value in values if name == f"{path}.name"] or [getattr(optimizer, "name", "")]
         receivers[path] = [_find_optimizer(str(name)) for name in names if name]
     for keys, name, value in values:
         for path in (path for path in receivers if name.startswith(f"{path}.")):
@@ -126,9 +126,9 @@ def _list_strings(keys: Keys, value: object) -> Iterator[tuple[Keys, str]]:
     """Yield the strings in a value, also inside mappings and lists, with their keys."""
     if isinstance(value, str):
         yield keys, value
-    is_list = isinstance(value, list | tuple)
-    for key, child in value.items() if isinstance(value, Mapping) else enumerate(value) if is_list else ():  # type: ignore[arg-type]
-        yield from _list_strings((*keys, key), child)
+    elif isinstance(value, Mapping | list | tuple):
+        for key, child in value.items() if isinstance(value, Mapping) else enumerate(value):
+            yield from _list_strings((*keys, key), child)
 
 
 def _list_receivers(function: Callable[..., Any]) -> list[Callable[..., Any]]:

@@ -20,6 +20,7 @@ from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 
 if TYPE_CHECKING:
     from ripieno.trainers import Task, Tensors
+    from ripieno.trainers.model_execution_options import ComputeOptions
 
 
 def resolve_previous(spec: Spec) -> Spec:
@@ -60,14 +61,14 @@ def map_previous_files(spec: Spec) -> Mapping[str, Tensors]:
     return {MODEL: map_file(model.path), TABLE: map_file(files.predictions)}
 
 
-def load_task_with_previous(spec: Spec, files: RunFolder | None = None) -> Task:
+def load_task_with_previous(spec: Spec, files: RunFolder | None = None, compute: ComputeOptions | None = None) -> Task:
     """Load the spec's task with its `Task.previous`. If the run has started, `files` has the copies that it uses."""
     from ripieno.orchestrator.runtime.workers.model_loading import open_previous
     from ripieno.trainers import load_task
     from ripieno.trainers.data.batch_collation import CPU
     from ripieno.trainers.tasks.previous_stage_outputs import MODEL, TABLE
 
-    task = load_task(spec.task)
+    task = load_task(spec.task, compute=compute)
     if spec.previous:
         task.previous = open_previous(
             load_stored_previous(files, MODEL, TABLE) if files else map_previous_files(spec), CPU

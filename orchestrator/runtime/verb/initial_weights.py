@@ -17,11 +17,8 @@ def locate_start(spec: Spec, start: str | None) -> Mapping[str, Path]:
     if start is None:
         return {}
     from ripieno.orchestrator.runtime.models.model_reference_resolution import find_model_file
-    from ripieno.orchestrator.runtime.verb.data_leakage import warn_about_leakage
 
     state = Path(spec.state)
-    if start.startswith(RUN):
-        warn_about_leakage(spec, start.removeprefix(RUN))
     return {"start": find_model_file(start, state, spec.tracking_uri(state), spec.tracking.registry_uri)}
 
 

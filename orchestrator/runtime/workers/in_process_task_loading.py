@@ -92,6 +92,11 @@ class LocalTask:
         return self._context.samples(split)
 
     @isolate_user_code()
+    def count_proxy_samples(self, samples: int) -> int:
+        """Return the size of a proxy set of at most this many samples."""
+        return len(self._context.draw_proxy(Split.VALIDATION, samples).indices)
+
+    @isolate_user_code()
     def fingerprint_split(self, split: Split) -> Mapping[str, float]:
         """See `Context.fingerprint_split`. Empty if the data may depend on a `Task.previous` that this task lacks."""
         if self._spec.previous and self._context.task.previous is None:

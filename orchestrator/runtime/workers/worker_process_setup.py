@@ -14,7 +14,7 @@ from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.messages import WORKER
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 from ripieno.orchestrator.runtime.workers.output_capture import attach_to_run
-from ripieno.trainers.model_execution_options import ComputeOptions
+from ripieno.trainers.model_execution_options import ComputeOptions, SplitOptions
 
 if TYPE_CHECKING:
     import torch
@@ -63,8 +63,9 @@ class TaskSettings:
 
     def encode_for_sites(self) -> bytes:
         """Serialize the settings that sites receive, as JSON."""
-        names = ("task", "seed", "threads", "deterministic", "compute")
-        return msgspec.json.encode({name: getattr(self, name) for name in names} | {SERVES_GUARDED_SITES: True})
+        shared = {name: getattr(self, name) for name in ("task", "seed", "threads", "deterministic")}
+        compute = msgspec.structs.replace(self.compute, splits=SplitOptions(seed=self.compute.splits.seed))
+        return msgspec.json.encode(shared | {"compute": compute, SERVES_GUARDED_SITES: True})
 
     @classmethod
     def from_engine(cls, encoded: bytes) -> Self:

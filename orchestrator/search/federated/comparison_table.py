@@ -97,11 +97,8 @@ class Cell:
         return "; ".join(notes)
 
 
-def write_comparison(spec: Spec, trials: Sequence[Trial], folder: Path, uses_proxy: bool) -> Pairs:
-    """Write table.csv, table.md, table.tex and the curves. Return the table as rows of the summary.
-
-    `uses_proxy` says that the server of some trial trained on validation samples.
-    """
+def write_comparison(spec: Spec, trials: Sequence[Trial], folder: Path) -> Pairs:
+    """Write table.csv, table.md, table.tex and the curves. Return the table as rows of the summary."""
     search = spec.search
     assert search is not None and spec.federate is not None  # noqa: PT018
     names, cells = _group_trials(search, spec.federate, trials)
@@ -144,8 +141,6 @@ def write_comparison(spec: Spec, trials: Sequence[Trial], folder: Path, uses_pro
     warnings = [*list_trial_warnings(trials)]  # the summary starts with them
     bound = "at least" if search.direction == "max" else "at most"
     reached = f"rounds and MB until the {split} {metric} is {bound} {target:.4g}"
-    if split == "validation" and uses_proxy:
-        notes.append("some servers trained on the validation split, which flatters their rounds and curves")
     (folder / "table.md").write_text(_format_markdown(rows, len(names), [*warnings, *notes]), encoding="utf-8")
     (folder / "table.tex").write_text(_format_latex(rows, len(names), [*warnings, *caveats]), encoding="utf-8")
     curves = pa.Table.from_pylist([*_iter_curve_points(names, cells)])

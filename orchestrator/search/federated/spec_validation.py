@@ -185,6 +185,13 @@ def has_proxy_rule(spec: Spec) -> bool:
     return any(federate.aggregation.rule.uses_proxy for federate in _iter_federations(spec))
 
 
+def list_federations(spec: Spec) -> list[Federate]:
+    """Return the `federate` section of any stage or, for a federated search, sections that cover its space."""
+    if spec.federate is None:
+        return []
+    return [*_iter_federations(spec)] if spec.search else [spec.federate]
+
+
 def find_first_trial(spec: Spec) -> Spec | None:
     """Return the first valid configuration as the spec of a single federation."""
     return next((trial for trial in _iter_trials(spec, combined=False) if isinstance(trial, Spec)), None)

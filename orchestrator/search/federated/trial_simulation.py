@@ -13,6 +13,7 @@ from ripieno.orchestrator.engine.core.messages import Cause, Ref, Result, Work, 
 from ripieno.orchestrator.federate.results.proxy_summary import COEFFICIENTS, KEPT, TRAINED, is_proxy_problem
 from ripieno.orchestrator.federate.strategy.client_evaluation import ClientEvaluation
 from ripieno.orchestrator.federate.strategy.fedbuff import BufferedFederation
+from ripieno.orchestrator.federate.strategy.global_model_versions import Phase
 from ripieno.orchestrator.federate.strategy.settings_and_metrics import LAMBDA
 from ripieno.orchestrator.federate.strategy.synchronous_rounds import Federation, list_clients
 from ripieno.orchestrator.runtime.workers.work_item_execution import classify_error
@@ -70,7 +71,7 @@ class Simulation:
         strategy = self.strategy
         pending = self.progress.pending
         versions = strategy.state.versions
-        while versions.number < rounds:
+        while versions.number < rounds or versions.phase is Phase.AVERAGE:
             for work in strategy.ask(WorkerAvailability({}, ())):
                 item = (work.id, work.kind, dict[str, str](work.inputs), dict(work.params))
                 pending.insert(0 if work.kind == "combine" else len(pending), item)

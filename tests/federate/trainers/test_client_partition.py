@@ -29,8 +29,8 @@ from ripieno.trainers.data.client_partition import (
     partition,
     partition_dataset,
 )
+from ripieno.trainers.data.proxy_sampling import sample_balanced
 from ripieno.trainers.errors import ClientIdsMissing, LabelsMissing, PartitionImpossible
-from ripieno.trainers.training.worker_context import sample_balanced
 
 
 def labelled(labels: list[int] | Tensor) -> TensorDataset:

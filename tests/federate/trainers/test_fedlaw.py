@@ -261,11 +261,11 @@ def test_proxy_evaluation_and_learning_change_no_buffers_or_rng_state(architectu
 
 
 def test_a_proxy_is_balanced_and_the_same_in_every_process() -> None:
-    drawn = [Context(Digits(), seed=4).balanced(Split.VALIDATION, 50) for _ in range(2)]
+    drawn = [Context(Digits(), seed=4).draw_proxy(Split.VALIDATION, 50).indices for _ in range(2)]
     assert torch.equal(*drawn)
     labels = Digits().data(Split.VALIDATION).labels[drawn[0]]
     assert labels.bincount().tolist() == [5] * 10
-    assert not torch.equal(drawn[0], Context(Digits(), seed=5).balanced(Split.VALIDATION, 50))
+    assert not torch.equal(drawn[0], Context(Digits(), seed=5).draw_proxy(Split.VALIDATION, 50).indices)
 
 
 class Noisy(Digits):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from math import isfinite, sqrt
+from typing import Any
 
 import msgspec
 
@@ -62,6 +63,35 @@ def with_personal_parameters(kind: Kind) -> Kind:
         return {**outputs, "update": sent, OWN: {**select(trained), **outputs.get(OWN, {})}}, metrics
 
     return run
+
+
+class AverageParams(msgspec.Struct, frozen=True):
+    """Parameters of the "average_personal" operation. The input "weights" has the mean of `count` clients so far."""
+
+    model: dict[str, Any]
+    personal: tuple[str, ...]
+    count: int
+
+
+def average_personal(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    """Output "weights" whose personal tensors are the mean over those clients and the inputs own.<client>.
+
+    An integer buffer, such as BatchNorm's count of batches, is that of the last client.
+    """
+    request = msgspec.convert(params, AverageParams)
+    layout, weights = context.model(request.model).layout, inputs["weights"]
+    spans = find_personal_spans(layout, request.personal)
+    clients = [inputs[name] for name in sorted(inputs) if name.startswith(f"{OWN}.")]
+    means = {name: weights[name] for name in find_personal_buffers(layout, request.personal)}
+    means |= {PARAMETERS: gather_spans(weights[PARAMETERS], spans)} if spans else {}
+    for name, mean in means.items():
+        if mean.is_floating_point():
+            total = sum((own[name].double() for own in clients), request.count * mean.double())
+            means[name] = (total / (request.count + len(clients))).to(mean.dtype)
+        else:
+            means[name] = clients[-1][name]
+    averaged = personalize(layout, request.personal, weights, means)
+    return {"weights": {name: tensor.clone() for name, tensor in averaged.items()}}, {}
 
 
 def _evaluate_personal_model(model: FlatModel, request: LocalUpdateParams, context: Context) -> dict[str, float]:

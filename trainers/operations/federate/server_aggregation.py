@@ -116,7 +116,7 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     else:
         scaled = updates if request.scale == 1 else [_scale_update(update, request.scale) for update in updates]
         options = msgspec.structs.asdict(request.proxy)
-        proxy = Proxy(context, request.model, fixed_tensors=select_frozen(weights), **options)
+        proxy = Proxy(context.with_whole_splits(), request.model, fixed_tensors=select_frozen(weights), **options)
         cohort = Cohort(weights, scaled, request.population, _select_rule_state(server), request.optimizer is not None)
         with context.randomness():  # also seeds random augmentation of the proxy samples
             combined = rule.combine(cohort, proxy)
