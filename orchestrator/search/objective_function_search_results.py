@@ -63,7 +63,9 @@ def write_objective_results(finished: FinishedRun) -> Results:
                 copy_saved_checkpoint(finished.spec.storage, finished.files, saved.ref, target)
             except CheckpointReplaced:
                 if not target.is_dir():  # otherwise an engine was killed after it had written the results
-                    lost.append(("warning", f"the checkpoint of trial {row.trial} is missing from the run's values"))
+                    lost.append(
+                        Warn.RECOVERED.row(f"the checkpoint of trial {row.trial} is missing from the run's values")
+                    )
     objectives = SearchObjectives(search.metric, search.direction, search.objectives)
     write_trial_files(rows, objectives, best[0].trial if best else -1, folder)
     write_importance(estimate_importance(search, list(state.trials.values())), folder)

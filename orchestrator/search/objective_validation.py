@@ -23,7 +23,7 @@ from ripieno.orchestrator.search.constraint_validation import (
     check_compared_choices,
     find_syntax_error,
 )
-from ripieno.orchestrator.search.placeholder_checks import validate_word_placeholders, warn_of_changed_placeholders
+from ripieno.orchestrator.search.placeholder_checks import validate_word_placeholders
 from ripieno.orchestrator.search.preflight_checks import check_earlier_search
 from ripieno.orchestrator.search.spec_validation import COMMAND_KEYS, validate_population, validate_sampling
 from ripieno.orchestrator.search.strategy.optuna_objective_study import SAMPLERS
@@ -227,8 +227,6 @@ def check_objective_search(spec: Spec) -> Iterator[Violation]:
     if not faults:
         space = apply_constraints(spec, space)
         yield from check_compared_choices(space)
-    if not faults and search.command and behaviors.formats_command_arguments(spec.behavior):
-        warn_of_changed_placeholders(search.command, space)
     if search.confirmation_obstacle and search.confirm == Confirm():
         yield _reject_confirmation(search)
     if search.confirm and not faults and search.seed_names:

@@ -1,6 +1,5 @@
 """Behavior that release 5b17cb43 documented, and that a later release had changed."""
 
-import logging
 import re
 import subprocess
 import sys
@@ -67,49 +66,41 @@ def fill(command, config):
     return build_arguments(command, config, config, built_in={"seed": "0", "checkpoint_dir": "/checkpoints"})
 
 
-def list_warnings(command, value, caplog):
-    caplog.clear()
-    with caplog.at_level(logging.WARNING, "ripieno"):
-        check({"search": {"workers": 1, "metric": "loss", "command": command, "space": {"v": {"choice": [value]}}}})
-    return caplog.messages
+def check_command(command, value):
+    check({"search": {"workers": 1, "metric": "loss", "command": command, "space": {"v": {"choice": [value]}}}})
 
 
 VALUES = ["0.1", "k=v,w", "--depth 3 --wide", "--tag 'a b' ''", "$PWD/x", "*.txt", "a; echo b", 'say "b"', "it's"]
 
 
 @pytest.mark.parametrize("place", ["{v}", "--v={v}", "'{v}'", '"{v}"'])
-def test_a_search_warns_exactly_where_a_value_in_a_script_meant_something_else(place, tmp_path, caplog):
+def test_a_value_in_a_script_stays_text(place, tmp_path):
     command = ["sh", "-c", f"printf '<%s>' {place}"]
     for value in VALUES:
-        before = execute(paste(command, {"v": value}), tmp_path)
         now = execute(fill(command, {"v": value}), tmp_path)
-        assert value in now, "a value stays text"
-        assert bool(list_warnings(command, value, caplog)) == (before != now), value
+        assert value in now
         explicit = [word.replace("{v}", "{v:text}") for word in command]
-        assert (execute(fill(explicit, {"v": value}), tmp_path), list_warnings(explicit, value, caplog)) == (now, [])
+        assert execute(fill(explicit, {"v": value}), tmp_path) == now
 
 
-@pytest.mark.parametrize("value", VALUES[2:-1])
-def test_the_spelling_that_the_warning_names_gives_the_earlier_command(value, tmp_path, caplog):
-    command = ["sh", "-c", "printf '<%s>' {v}"]
-    (warning,) = list_warnings(command, value, caplog)
-    script = "printf '<%s>' {v:words}" if "{v:words}" in warning else "eval \"printf '<%s>' {v:text}\""
-    assert "{v:words}" in warning or "eval" in warning
-    assert execute(fill(["sh", "-c", script], {"v": value}), tmp_path) == execute(
-        paste(command, {"v": value}), tmp_path
-    )
-    assert list_warnings(["sh", "-c", script], value, caplog) == []
+@pytest.mark.parametrize(
+    ("value", "script"),
+    [
+        *((value, "printf '<%s>' {v:words}") for value in VALUES[2:4]),
+        *((value, "eval \"printf '<%s>' {v:text}\"") for value in VALUES[2:-1]),
+    ],
+)
+def test_another_spelling_gives_the_earlier_command(value, script, tmp_path):
+    earlier = paste(["sh", "-c", "printf '<%s>' {v}"], {"v": value})
+    assert execute(fill(["sh", "-c", script], {"v": value}), tmp_path) == execute(earlier, tmp_path)
 
 
 @pytest.mark.parametrize("name", ["seed", "checkpoint_dir"])
-def test_a_built_in_placeholder_in_inline_code_warns_and_can_be_left_as_it_is(name, tmp_path, caplog):
+def test_a_built_in_placeholder_in_inline_code_can_be_left_as_it_is(name, tmp_path):
     command = [sys.executable, "-S", "-c", f"{name} = 7; print(f'{{{name}}}', {{v}})"]
-    (warning,) = list_warnings(command, "1", caplog)
-    (spelling,) = set(re.findall(r"\{\w+:literal\}", warning))
-    kept = [word.replace(f"{{{name}}}", spelling) for word in command]
+    kept = [word.replace(f"{{{name}}}", f"{{{name}:literal}}") for word in command]
     assert execute(fill(kept, {"v": "1"}), tmp_path) == execute(paste(command, {"v": "1"}), tmp_path) == "7 1\n"
     assert execute(fill(command, {"v": "1"}), tmp_path) != "7 1\n", "the later meaning stands"
-    assert list_warnings(kept, "1", caplog) == list_warnings(["echo", f"--{name}={{{name}}}"], "1", caplog) == []
 
 
 @pytest.mark.parametrize("command", [["printf", "<%s>", "{v:words}"], ["sh", "-c", "printf '<%s>' {v:words}"]])
@@ -119,8 +110,8 @@ def test_the_words_of_a_value_stay_text(command, tmp_path):
 
 
 @pytest.mark.parametrize(("argument", "value"), [("--v={v:words}", "a b"), ("{v:words}", "it's")])
-def test_words_that_cannot_be_separate_arguments_are_rejected(argument, value, caplog):
+def test_words_that_cannot_be_separate_arguments_are_rejected(argument, value):
     with pytest.raises(SpecInvalid) as invalid:
-        list_warnings(["echo", argument], value, caplog)
+        check_command(["echo", argument], value)
     (problem,) = invalid.value.problems
     assert (problem.keys, "{v:words}" in problem.message) == (("search", "command", 1), True)

@@ -12,6 +12,7 @@ import pyarrow as pa
 from torch.utils.data import Subset
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.data.arrow.dataset import CACHE, ArrowData
 from ripieno.trainers.data.arrow.memory_mapped_file import map_data_file
 from ripieno.trainers.data.dataset_interface import conform_dataset
@@ -106,7 +107,8 @@ def _require_raw_inputs(task: HuggingFaceTask, where: str) -> None:
         problem = f"the model was trained on inputs that {trained.task}.{trained.prepared_by} had prepared"
         raise DataInvalid(where, f"{problem}, and new files bypass that method. Move the preparation to {fix}")
     if trained.unverified or not trained.kind:
-        task._warn_once(f"predict.files bypasses {name}.data. If that method changes the inputs, move that to {fix}.")
+        note = f"the model gets the rows of predict.files as they are. To prepare them first, use {fix}."
+        task._warn_once(Warn.AS_WRITTEN.text(note))
 
 
 def _list_media(patterns: Sequence[str], suffixes: Sequence[str]) -> list[str]:

@@ -20,7 +20,7 @@ from ripieno.trainers.operations.weight_and_optimizer_initialization import init
 from ripieno.trainers.tabular_files.path_resolution import ENCODING
 from ripieno.trainers.tabular_files.prediction_table import INDEX, encode_table, make_table
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.default_prediction_columns import Targets, prediction_mode
+from ripieno.trainers.tasks.default_prediction_columns import Targets, make_value_columns, prediction_mode
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.divided_evaluation import require_independent_predictions
 from ripieno.trainers.training.prediction_checks import find_prediction_inverse, require_predictable
@@ -108,11 +108,7 @@ class _Source:
         table = pa.concat_tables(tables, promote_options="permissive").add_column(0, INDEX, pa.array(indices.numpy()))
         raw = read_raw_targets(context.dataset(self.split), indices) if self.targets.inverse else None
         if raw is not None and (position := table.schema.get_field_index("target")) >= 0:
-            table = table.set_column(
-                position,
-                "target",
-                make_table({"target": raw.squeeze(-1) if raw.dim() > 1 else raw}, len(raw))["target"],
-            )
+            table = table.set_column(position, "target", make_table(make_value_columns(raw, raw), len(raw))["target"])
         for position, name in enumerate(self.kept.column_names, start=1):
             column = self.kept[name].slice(span.start, len(span))
             while name in table.column_names:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -14,6 +13,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, default_collate
 
 from ripieno._shared import behaviors
+from ripieno._shared.warning_kinds import WarningText, log_declared
 from ripieno.trainers.model_execution_options import ComputeOptions
 from ripieno.trainers.model_interface import ModelInterface
 from ripieno.trainers.standalone_predictor import LOGITS, VALUES
@@ -443,10 +443,10 @@ class Task(ABC):
             return None if targets is None else targets[0]
         return row.get(by) if by else row.get("label", row.get("labels"))
 
-    def _warn_once(self, message: str) -> None:
+    def _warn_once(self, message: WarningText) -> None:
         if message not in (logged := vars(self).setdefault("_ripieno_warnings", set())):
             logged.add(message)
-            logging.getLogger("ripieno").warning("warning: %s", message)
+            log_declared(message)
 
     def _bind_split(self, split: Split) -> Self:
         """Return the task whose `collate` and `metrics` handle this split. Adapters to other libraries override it."""

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import gc
 import json
-import logging
 import re
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import contextmanager
@@ -24,6 +23,7 @@ import torch
 from torch import nn
 
 from ripieno._shared.pass_sizes import COMPARED, EVALUATION, PASS_SIZES, TRAINING, PassSizes, encode_pass_sizes
+from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.errors import BatchDivided, TrainersError
 from ripieno.trainers.training.batch_inspection import find_batch_dependence
 
@@ -154,7 +154,7 @@ class BatchDivision:
             if item.notice:
                 self._remember(_identify_model(params), item.sizes)
         if item.notice:
-            logging.getLogger("ripieno").warning("warning: %s", item.notice)
+            Warn.SLOWER.log("warning: %s", item.notice)
         return outputs, {**metrics, **encode_pass_sizes(item.used)} if item.used else metrics
 
     def repeat(self, attempt: Callable[[], T]) -> T:

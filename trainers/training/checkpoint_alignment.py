@@ -85,7 +85,8 @@ def align_checkpoint(given: Tensors, arguments: Mapping[str, Any], context: Cont
                 raise _refuse(origin, difference, context, "No layer's rows reorder the model's outputs. ")
             state, result = ordered, "The classes are matched by name"
         if origin.use != "base":
-            context.task._warn_once(f"{difference.describe(origin.name, type(context.task).__name__)}. {result}.")
+            change = difference.describe(origin.name, type(context.task).__name__)
+            context.task._warn_once(Warn.AS_WRITTEN.text(f"{change}. {result}."))
     return state
 
 

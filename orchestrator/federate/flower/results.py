@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from ripieno._shared.warning_kinds import WarningText
 from ripieno.orchestrator.federate.flower.strategy.project_rounds import (
     CLIENTS,
     NOTES,
@@ -43,7 +44,7 @@ def write_project_results(finished: FinishedRun) -> Results:
     return Results(
         rows=[(label, text) for label, text in rows if label != "warning"],
         tags={METHOD_TAG: dict(rows).get("strategy", "flower")},
-        warnings=[text for label, text in rows if label == "warning"],
+        warnings=[WarningText(text) for label, text in rows if label == "warning"],
     )
 
 

@@ -53,7 +53,8 @@ def require_server_interface(context: Context) -> None:
         own = describe_dataset(context.dataset(Split.TRAIN))
     except Exception:  # the first work item reports errors of the data
         return
-    _warn_of_unknown_classes(task, own, task._trained)
+    if not task._trained.classes:
+        _require_declared_classes(context, own)
     for difference in find_differences(own, task._trained):
         if difference.renumbers_classes and not isinstance(task, HuggingFaceTask):  # that renumbers its labels
             raise Refusal(
@@ -76,7 +77,8 @@ def require_same_interface(context: Context, server: ModelInterface) -> None:
     if not context.samples(Split.TRAIN):
         return
     own = describe_interface(context, None, Split.TRAIN)
-    _warn_of_unknown_classes(context.task, own, server)
+    if not server.classes:
+        _require_declared_classes(context, own)
     for difference in find_differences(own, server):
         text = difference.describe("This site", "the server")
         if difference.renumbers_classes or difference.subject != "classes":  # a site may lack the last classes
@@ -86,11 +88,22 @@ def require_same_interface(context: Context, server: ModelInterface) -> None:
             )
 
 
-def _warn_of_unknown_classes(task: Task, own: ModelInterface, server: ModelInterface) -> None:
-    if own.classes and not server.classes:
-        task._warn_once(
-            f"the server has no data with class names, so make sure that every site has {own.classes}, in order."
+def _require_declared_classes(context: Context, own: ModelInterface) -> None:
+    """Without the server's classes, compare those that a site has found in its data with the task's `classes`."""
+    if not own.classes or own.kind == "table":  # the task's code gives an ArrowData its classes
+        return
+    declared, name = getattr(context.task, "classes", None), type(context.task).__name__
+    if not (isinstance(declared, list | tuple) and declared):
+        raise Refusal(
+            "the site takes the order of the classes from its own data, and the server has none to compare with",
+            f"Sites could number them differently. List all of them in {name}, as in `classes = {own.classes}`",
         )
+    for difference in find_differences(own, ModelInterface(classes=[*declared])):
+        if difference.renumbers_classes and not isinstance(context.task, HuggingFaceTask):
+            raise Refusal(
+                "the site's data and the task differ in the classes",
+                f"{difference.describe('This site', name)}. Use the task's classes, in order",
+            )
 
 
 def _set_data_folder(task: Task, name: str, data: Path) -> None:

@@ -172,7 +172,7 @@ def prepare_submission(draft: Draft, *, upload: bool) -> tuple[pb.SubmitRequest,
     spec = draft.spec
     location = choose_location(replace(get_call(PYTHON_SUBMIT), is_remote=upload), spec)
     for notice in location.notices:
-        print(f"warning: {notice.message}", file=sys.stderr)
+        print(notice.kind.line(notice.message), file=sys.stderr)
     if location.adopted:
         spec = spec.model_copy(update={"tracking": spec.tracking.model_copy(update=location.adopted)})
     text = json.dumps(spec.model_dump(mode="json", exclude_unset=True))

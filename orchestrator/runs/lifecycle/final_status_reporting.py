@@ -12,7 +12,7 @@ from typing import Literal
 import structlog
 from msgspec import structs
 
-from ripieno._shared.warning_kinds import Warn
+from ripieno._shared.warning_kinds import Warn, emit_declared, make_declared_row
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.runs.lifecycle.model_settings import add_settings
 from ripieno.orchestrator.runs.lifecycle.run_folder_creation import get_model_files
@@ -40,7 +40,7 @@ def report_outcome(
     """Finish the MLflow run and save the outcome in the run folder."""
     peak_memory_bytes = getrusage(RUSAGE_SELF).ru_maxrss * 1024
     for warning in ending.results.warnings:
-        _log.warning("training_warning", message=warning)
+        emit_declared(warning)
     waiting = None
     with ending.tolerate_failure("the causes of the waiting time"):
         waiting = explain_waiting(run.spec, summary.waiting)
@@ -103,7 +103,7 @@ def _build_outcome(
     goal = run.verb.goal(run.spec).update(summary.metrics)
     done = summary.metrics.get(goal.metric, 0.0)
     losses = [("training loss", f"{loss:.4g} in the last round") for loss in ending.training_loss(summary).values()]
-    warnings = [("warning", text) for text in ending.results.warnings]
+    warnings = map(make_declared_row, ending.results.warnings)
     return Outcome(
         run=run.files.run,
         folder=run.files.path,

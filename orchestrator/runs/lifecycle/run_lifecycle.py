@@ -11,6 +11,7 @@ from pathlib import Path
 
 import structlog
 
+from ripieno._shared.warning_kinds import emit_declared
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Observer, Pool, Strategy
@@ -290,7 +291,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
     with memory, RunOutput(run.files, serve_checkpoints(run)) as output, ExitStack() as workers:
         release = partial(release_workers, workers, hooks.report_release, run.started)
         for notice in run.verb.notices(run.spec):
-            _log.warning("training_warning", message=notice)
+            emit_declared(notice)
         try:
             with keep_missed_calls():
                 restored, lost = (core, None) if core else restore_core(run, tracker)
@@ -555,4 +556,4 @@ class WarningLog:
         for warning in self._verb.warnings(self._strategy):
             if warning not in self._logged:
                 self._logged.add(warning)
-                _log.warning("training_warning", message=warning)
+                emit_declared(warning)

@@ -6,8 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-import structlog
-
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 
 SPEC = "set in the spec"
@@ -24,10 +23,11 @@ class Choice(NamedTuple):
 
 
 class Notice(NamedTuple):
-    """A warning about a setting that has no effect."""
+    """A warning about a setting that has no effect, or a record that goes elsewhere."""
 
     event: str
     message: str
+    kind: Warn = Warn.UNUSED
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,4 +68,4 @@ class Location:
     def warn(self) -> None:
         """Log the notices."""
         for notice in self.notices:
-            structlog.get_logger().warning(notice.event, message=notice.message)
+            notice.kind.emit(notice.event, message=notice.message)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.storage.mlflow_uris import REGISTRY_VARIABLE, TRACKING_VARIABLE, is_same_store
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.runs.location import mlflow_settings as settings
@@ -32,9 +33,10 @@ def list_tracking_notices(
             "source_logged_elsewhere",
             f"the source {source.run} logged to {_quote(source.uri)}, but {_describe('uri', server)}. MLflow links "
             "the two only if `ripieno track sync RUN --to URI` has sent the source there",
+            Warn.DELAYED,
         )
     if server.is_default and is_on_other_machine(call.controller_uri):
-        yield Notice(IGNORED, f"this node cannot reach the controller's MLflow at {call.controller_uri}")
+        yield Notice(IGNORED, f"this node cannot reach the controller's MLflow at {call.controller_uri}", Warn.DELAYED)
     if read_queue_tags() and call.entry.kind in ("command", "stored"):
         return  # a submitted run has the controller's variables, not its user's
     for message in (*_list_ignored_variables(call, spec, chosen), *_list_ignored_calls(call, spec, chosen)):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from time import monotonic
@@ -10,6 +9,7 @@ from typing import NamedTuple
 
 import torch
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.spaces.trial_score import infer_direction
 from ripieno.orchestrator.runs.preflight.check_step_hooks import check_hook_support
 from ripieno.orchestrator.runs.verb_registry import get_verb
@@ -185,10 +185,10 @@ def _should_report(stage: _Stage, context: Context, finding: Finding, plan: DryR
     if finding.optimizer and find_optimizer_error(plan.optimizers[finding.optimizer]):
         return False
     if finding.raised and stage.spec.resources.per_worker.gpu and context.device.type == "cpu":
-        message = (
+        Warn.DELAYED.log(
             "warning: on the CPU, %s. The dry run (a short test before training) had no GPU and the error may not "
-            "occur on one, so the run starts anyway."
+            "occur on one, so the run starts anyway.",
+            finding.problem,
         )
-        logging.getLogger("ripieno").warning(message, finding.problem)
         return False
     return True

@@ -87,7 +87,7 @@ def sync_tracking(folder: Path, to: str | None = None, registry: str | None = No
     with use_original_directory(run.started), use_run_code(run.files, run.started):
         if not options and not run.started.parent:
             for notice in choose_location(Call(STORED_RUN), stored).notices:
-                print(f"warning: {notice.message}", file=sys.stderr)
+                print(notice.kind.line(notice.message), file=sys.stderr)
         report = _send_missing(run, destination, options)
     if to is not None and run.spec.runs_command:
         return replace(report, message=f"{report.message} What the command itself logged to MLflow is not copied.")

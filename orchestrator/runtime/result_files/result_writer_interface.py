@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from ripieno._shared.warning_kinds import WarningText
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy, Values
 from ripieno.orchestrator.engine.core.messages import Row
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
@@ -51,7 +52,7 @@ class Results:
         parents: Models from which this run's model derives.
         partition_tags: See `FinalRecord`.
         metrics: Metrics of the whole run, as opposed to those of its model.
-        warnings: Reasons to doubt the result. They are logged before the summary, and repeated in it.
+        warnings: Logged before the summary, and repeated in it.
     """
 
     children: Sequence[ChildRun] = ()
@@ -60,4 +61,4 @@ class Results:
     parents: Sequence[ParentRun] = ()
     partition_tags: Mapping[str, str] = field(default_factory=dict)
     metrics: Mapping[str, float] = field(default_factory=dict)
-    warnings: Sequence[str] = ()
+    warnings: Sequence[WarningText] = ()

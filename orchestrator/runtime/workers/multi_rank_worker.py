@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import secrets
 import socket
 from collections.abc import Callable, Mapping
@@ -14,6 +13,7 @@ from weakref import finalize
 import msgspec
 
 from ripieno._shared.pass_sizes import PASS_SIZES
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.peer_host_connections import connect_to_peer, get_local_address, get_peer_hosts
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
@@ -73,7 +73,7 @@ class Gang:
         try:
             return self._division.run(work.params, attempt, may_repeat=lambda: SHARDED not in work.params)
         except BatchDivided as divided:
-            logging.getLogger("ripieno").warning("warning: %s", divided)
+            Warn.SLOWER.log("warning: %s", divided)
             raise WorkFailed(Failure(Cause.BAD_REPLY, str(divided))) from divided
 
     def _execute_once(self, work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:

@@ -13,7 +13,7 @@ from msgspec import Struct, field
 from msgspec.structs import asdict
 
 from ripieno._shared import behaviors
-from ripieno._shared.warning_kinds import Warn, WarningText
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import (
     JOIN,
     LEASE,
@@ -307,7 +307,9 @@ class RankMembership:
             awaits_first = False
         elif not (awaits_first := now_s - ranks.first_seen_s < self._patience_s) and not self.is_complete:
             ranks.exchange.warn(
-                WarningText(f"training continues without {FIRST}, so what the script does only there is left out")
+                Warn.RECOVERED.text(
+                    f"training continues without {FIRST}, so what the script does only there is left out"
+                )
             )
         if members.waiting or awaits_first:
             ranks.pause = ranks.admissions + 1

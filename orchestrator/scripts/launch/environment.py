@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from ripieno._shared.code_importer import is_copy
+from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.gpu_visibility import read_visible_gpus
 from ripieno.cluster.log_streaming.log_sender import OUTPUT_ENV, SOURCE_ENV
@@ -113,9 +114,10 @@ def prepare_node(settings: CommandSettings) -> CommandSettings:
     if Path(settings.folder).is_dir():
         os.chdir(settings.folder)
     else:
-        _warn(
-            f"this node cannot reach {settings.folder}, so the command runs in a temporary copy, and files that it "
-            "writes to relative paths are not kept. Write them to {checkpoint_dir}."
+        print(
+            f"warning: this node cannot reach {settings.folder}, so the command runs in a temporary copy, and files "
+            "that it writes to relative paths are not kept. Write them to {checkpoint_dir}.",
+            file=sys.stderr,
         )
     checkpoints = settings.checkpoints.removeprefix("file://")
     if "://" not in checkpoints:
@@ -124,9 +126,10 @@ def prepare_node(settings: CommandSettings) -> CommandSettings:
         except OSError as error:
             local = Path(gettempdir(), f"ripieno-checkpoints-{settings.endpoint.run}-{os.getpid()}")
             _warn(
+                Warn.SLOWER,
                 f"this node cannot reach {checkpoints} ({error.strerror}), so its checkpoints go to {local} and do "
                 "not survive a preemption. Point the spec key `state` or `storage` to a file system that all nodes "
-                "share."
+                "share.",
             )
             local.mkdir(mode=0o700, exist_ok=True)
             checkpoints = str(local)
@@ -137,7 +140,10 @@ def set_tracking(settings: CommandSettings, tracking: Mapping[str, str]) -> Comm
     """Return the settings with these variables for MLflow, or with none if this node cannot reach its database."""
     uri = tracking.get("MLFLOW_TRACKING_URI", "")
     if uri.startswith(SQLITE) and "MLFLOW_RUN_ID" in tracking and not Path(uri.removeprefix(SQLITE)).exists():
-        _warn(f"this node cannot reach {uri}, so the command gets no MLflow run. Set tracking.uri to a server.")
+        _warn(
+            Warn.DELAYED,
+            f"this node cannot reach {uri}, so the command gets no MLflow run. Set tracking.uri to a server.",
+        )
         tracking = {}
     return msgspec.structs.replace(settings, tracking=tracking)
 
@@ -228,5 +234,5 @@ def _select_interface(address: str) -> dict[str, str]:
     return {}
 
 
-def _warn(message: str) -> None:
-    print(f"warning: {message}", file=sys.stderr)
+def _warn(kind: Warn, message: str) -> None:
+    print(kind.line(message), file=sys.stderr)

@@ -22,7 +22,6 @@ from ripieno._shared.code_importer import get_active_files, is_copy
 from ripieno._shared.run_logging import log_scope, mute_logging
 from ripieno._shared.run_logging.log_functions import write_file
 from ripieno._shared.run_logging.scope import get_scope
-from ripieno._shared.warning_kinds import WarningText
 from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.runtime.user_code.private_working_copy import WorkingCopy
 from ripieno.orchestrator.runtime.user_code.written_files import WrittenFiles
@@ -58,9 +57,6 @@ def run_federated_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json
     request = msgspec.convert(params, FederatedTrialParams)
     task = context.task
     if not (isinstance(task, FlowerTask) and behaviors.isolates_flower_trials(task._compute.behavior)):
-        return run_segment(inputs, request, context)
-    if task.previous is not None:
-        task._warn_once(WarningText("with `previous`, the trials of a Flower app share their process and their files."))
         return run_segment(inputs, request, context)
     return _run_isolated(inputs, request, _describe_process(task, request, context), context)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from numbers import Real
@@ -16,6 +15,7 @@ from ray import tune
 from ray.tune.result import DEFAULT_METRIC
 from ray.tune.utils import flatten_dict
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.tune_records import format_trial_id
 from ripieno.orchestrator.search.trials.objective_pickling import load_text
@@ -104,7 +104,7 @@ class SearchAnalysis(tune.ExperimentAnalysis):  # type: ignore[misc]
         frames = build_dataframes([flatten_dict(result) for result in trial.results] for trial in self.trials)
         self._trial_dataframes = {trial.trial_id: frame for trial, frame in zip(self.trials, frames, strict=True)}
         if remote := sum(trial.is_remote for trial in self.trials):
-            warnings.warn(
+            Warn.DELAYED.issue(
                 f"the folders of {remote} trials are on other hosts, so only their last results and the best trials' "
                 "last checkpoints are available. Set RunConfig(storage_path=…) to a shared folder",
                 stacklevel=4,

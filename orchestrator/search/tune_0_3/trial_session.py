@@ -7,7 +7,6 @@ import os
 import pickle
 import socket
 import time
-import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from datetime import datetime
@@ -20,6 +19,7 @@ from typing import Any, NamedTuple
 from ray import tune
 from ray.tune.utils import flatten_dict
 
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.search.trials.objective_pickling import dump_bytes, dump_text
 from ripieno.orchestrator.search.trials.python_values import to_json_value, to_plain
 from ripieno.orchestrator.search.trials.trial_api import Report, TrialLink
@@ -145,7 +145,7 @@ class TrialSession(TunerSession):
         if not isinstance(stop, Mapping):
             return bool(stop(self.trial_id, {"done": False, **result, "config": self.build_config()}))
         for name in stop.keys() - {"done", *flat}:
-            warnings.warn(f"the stopping criterion {name} is not in a result, so it has no effect", stacklevel=2)
+            Warn.UNUSED.issue(f"the stopping criterion {name} is not in a result, so it has no effect", stacklevel=2)
         return any(name in flat and flat[name] >= limit for name, limit in stop.items())
 
     def _convert_result(self, metrics: Mapping[str, Any], flat: Mapping[str, Any]) -> Report:
@@ -155,7 +155,7 @@ class TrialSession(TunerSession):
         if schedule.time_attr in flat:
             self.progress = self.progress._replace(step=min(float(flat[schedule.time_attr]), schedule.last))
         else:
-            warnings.warn(f"the scheduler's time_attr {schedule.time_attr} is not in a result", stacklevel=2)
+            Warn.UNUSED.issue(f"the scheduler's time_attr {schedule.time_attr} is not in a result", stacklevel=2)
         return Report(numbers, self.progress.step if self.progress.step >= schedule.first else 0.0)
 
     def _write_result(self) -> int:

@@ -12,8 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
-from ripieno._shared.warning_kinds import WarningText
-from ripieno.trainers.errors import FlowerAppInvalid
+from ripieno.trainers.errors import ClientResultInvalid, FlowerAppInvalid
 from ripieno.trainers.tasks.client_place import get_client_place
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.federated_client import FederatedClient, get_federated_client
@@ -127,8 +126,9 @@ class FlowerTask(Task):
         result = node.evaluate(read_arrays(model), config, client.round)
         state = node.export_state()
         if state is not None and not torch.equal(state, client.previous_state.get(STATE, state[:0]).cpu()):
-            self._warn_once(
-                WarningText("the Flower app changes Context.state in evaluate, but only changes in fit are kept.")
+            raise ClientResultInvalid(
+                "a Context.state that evaluate has changed, but `federate` keeps only the changes of fit. Change the "
+                "state there, or run the project with its own server by `ripieno run FOLDER`"
             )
         return result
 
