@@ -173,14 +173,15 @@ class Optimizer(Section):
 
     name: str = Field(
         description="name of a torch.optim class in any letter case, such as sgd or adamw. For your own optimizer, "
-        "write package.module:Class. `configure_optimizers` is a LightningModule's own, which is its default"
+        "write package.module:Class. `configure_optimizers` is a LightningModule's own and its default, and "
+        "the only one that needs no `lr`"
     )
     lr: float | None = Field(
         default=None,
         gt=0,
         le=1e6,
         validate_default=True,
-        description="learning rate. Required, except with `configure_optimizers`",
+        description="learning rate",
     )
     groups: list[ParameterGroup] = Field(
         default=[],

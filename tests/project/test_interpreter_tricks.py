@@ -41,7 +41,6 @@ ALLOWED = {
         orchestrator/scripts/script_lines.py
         orchestrator/search/trials/objective_function_runner.py
         ripieno/_api/searching.py
-        trainers/tasks/lightning/task.py
         trainers/user_code_exit_guard.py
     """,
     BYTECODE: """

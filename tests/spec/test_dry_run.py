@@ -251,8 +251,10 @@ def test_unused_labels_may_be_missing(tmp_path: Path) -> None:
 
 
 def test_a_federation_reports_why_it_cannot_read_the_labels(tmp_path: Path) -> None:
-    (messages,) = problems("UnreadableValidation", tmp_path, **VERBS["federate"])
-    assert messages == Mentions("federate.aggregation … OSError … 13.png")
+    assert problems("UnreadableValidation", tmp_path, **VERBS["federate"]) == [
+        Mentions("federate.aggregation … OSError … 13.png"),
+        Mentions("data(validation) … OSError … 13.png"),
+    ]
     assert problems("EmptyValidation", tmp_path, **VERBS["federate"]) == [
         Mentions("task: EmptyValidation.data(validation)")
     ]

@@ -269,8 +269,10 @@ class Overlapping(Digits):
 def test_overlap_between_server_and_client_samples_is_detected(tmp_path: Path) -> None:
     task = f"{__name__}:Overlapping"
     for aggregation in ("fedlaw", "fedavg"):
-        (problem,) = problems(tmp_path, task, aggregation=aggregation)
-        assert problem.message == Mentions("data(validation) … training split … allow_overlap")
+        found = [problem.message for problem in problems(tmp_path, task, aggregation=aggregation)]
+        assert found == [
+            Mentions(f"data({split}) … training split … allow_overlap") for split in ("validation", "test")
+        ]
 
 
 def test_a_missing_start_model_is_rejected(tmp_path: Path) -> None:

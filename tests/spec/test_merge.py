@@ -31,7 +31,7 @@ def list_violations(*overrides: str) -> list[str]:
     spec, problems = validate_fields(source)
     if problems:
         return [problem.message for problem in problems]
-    return [violation.message for violation in (*validate_spec(spec), *check_environment(spec))]
+    return [found.message for found in (*validate_spec(spec), *check_environment(spec)) if not found.fallback]
 
 
 @pytest.mark.parametrize(

@@ -62,7 +62,7 @@ def test_a_string_that_would_count_as_true_is_rejected(key: str, section: str, t
     assert list_rejected(key.partition(".")[0], section, tmp_path) == [key]
 
 
-@pytest.mark.parametrize("model", ["bias: false", "bias: yes", "norm: batch", "padding: no", "language: no"])
+@pytest.mark.parametrize("model", ["bias: false", "bias: yes", "norm: batch", "padding: no", "language: nb"])
 def test_other_strings_are_accepted(model: str, tmp_path: Path) -> None:
     assert list_rejected("train", f"model: {{{model}}}", tmp_path) == []
 
@@ -75,6 +75,5 @@ def test_other_strings_are_accepted(model: str, tmp_path: Path) -> None:
         ("search: space: {model.shortcut: {choice: [yes, no]}}", ["search.space.model.shortcut"]),
     ],
 )
-def test_a_false_word_for_an_argument_of_unknown_type_gets_a_warning(section, keys, tmp_path, caplog):
-    assert list_rejected(*section.split(": ", 1), tmp_path) == []
-    assert [record.args[0] for record in caplog.records if record.name == "ripieno"] == keys
+def test_a_boolean_word_for_an_argument_of_unknown_type_is_rejected(section, keys, tmp_path):
+    assert [*dict.fromkeys(list_rejected(*section.split(": ", 1), tmp_path))] == keys

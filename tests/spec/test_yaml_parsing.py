@@ -163,7 +163,7 @@ def test_a_folder_and_binary_data_are_refused(project_folder: Path) -> None:
     with pytest.raises(SpecInvalid, match=r"cannot be read: Is a directory\.$"):
         read_file(project_folder)
     (project_folder / "model.yaml").write_bytes(b"a: \xff\xfe")
-    with pytest.raises(SpecInvalid, match=r"UTF-8 \(byte 3\)\.$"):
+    with pytest.raises(SpecInvalid, match="UTF-8 in line 1"):
         read_file(project_folder / "model.yaml")
 
 

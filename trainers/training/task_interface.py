@@ -47,7 +47,9 @@ def describe_task(context: Context, module: nn.Module | None) -> ModelDescriptio
         inverse, problem = describe_targets(context, module)
         interface = replace(interface, describes_targets=True, target_inverse=inverse, target_problem=problem)
         interface = replace(interface, classifies=interface.classifies and not task.quantiles)
-    return ModelDescription(labels=labels, interface=interface)
+    splits = task._compute.splits
+    made = None if splits.seed is None else (splits.seed, splits.proxy_samples)
+    return ModelDescription(labels=labels, interface=interface, splits=made)
 
 
 def _describe_outputs(context: Context, module: nn.Module) -> str:

@@ -73,10 +73,7 @@ class ModelWriter:
         if self._template is None or self._template[0] != params:
             self._template = params, self._request("describe_model", params, "template")
         state, metadata = fill_template(self._template[1], weights)
-        splits = None
-        if behaviors.keeps_samples_held_out(spec.behavior):
-            splits = spec.seed_of_data, max(spec.splits.proxy_samples, spec.held_out.proxy_samples)
-        description = ModelDescription(spec.task, {**strip_freeze_patterns(arguments)}, other=metadata, splits=splits)
+        description = ModelDescription(spec.task, {**strip_freeze_patterns(arguments)}, other=metadata)
         return _encode(state, description.to_metadata())
 
     def save_example(self, model: Model, weights_sha256: str, file: Path) -> str:

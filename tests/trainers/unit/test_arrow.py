@@ -203,7 +203,7 @@ def test_processes_share_the_pages_of_a_file(pixels: Path, tmp_path: Path) -> No
 
 
 def convert(source: Path, cache: Path) -> Path:
-    return convert_cached(source, cache, "({}, [])", lambda: read_batches(DataFile(source)))
+    return convert_cached(source, cache, "({}, [], 'utf-8-sig')", lambda: read_batches(DataFile(source)))
 
 
 def test_workers_that_start_together_convert_once_and_a_changed_file_again(tmp_path: Path) -> None:
