@@ -25,7 +25,7 @@ BENCHMARKS = {
     "gallery": "scores of the tasks in examples/gallery against plain loops, and plots of their models; --part NAME",
     "gangs": "a two-process worker against torchrun and Ray Train; --part ddp, fsdp, deepspeed, quorums or memory",
     "peak_memory": "a worker's peak memory by verb, also at ten times the count; or --part engine or distilbert",
-    "regressions": "four programs under this code and under the previous release, in turn; --part NAME",
+    "regressions": "four programs under this code and under the previous release, in turn; --part NAME or checks",
     "scalability": "cost per item of every loop whose size users control, at 100 to 10,000 items; --part NAME",
     "search_quality": "architecture search at equal cost; --part 'equal time', transformers, defaults or NAME",
     "search_reading": "time of `show` and `resume` for a killed search of 20,000 trials",

@@ -233,6 +233,11 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "regressions", "regressions",
         {"Program": "program", "This code, s": with_range("now, s"), "Previous release, s": with_range("release, s")},
     ),
+    "regressions_checks": Table(
+        "regressions --part checks", "regressions_checks",
+        {"Short run": "program", "Previous release, s": "release, s",
+         "Added to a minute, %": with_range("added to a minute, %")},
+    ),
     "quorum_processes": Table(
         "backup_workers --part processes", "backup_workers_processes",
         {"Delays": "processes", "`dynamic`, s": "dynamic, s", "`full`, s": "full, s", "k = 3, s": "k=3, s"},

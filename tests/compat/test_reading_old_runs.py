@@ -83,7 +83,8 @@ def test_an_old_run_can_provide_initial_weights(unpack: Unpack, release: str) ->
     state = unpack(release, "federate")
     train = {"workers": 1, "start": "run:federate", "optimizer": {"name": "sgd", "lr": 1e-9}}
     Path("spec.json").write_text(json.dumps({**SHARED, "train": train}))
-    invoke("run", "spec.json", "--name", "new")
+    assert "proxy set" in invoke("run", "spec.json", status=2), "its server has trained on the whole validation split"
+    invoke("run", "spec.json", "--name", "new", "--set", "allow_overlap=true")
     torch.testing.assert_close(*(load_file(state / name / "model.safetensors") for name in ("new", "federate")))
 
 
@@ -91,4 +92,4 @@ def test_runs_and_trials_are_merge_sources(unpack: Unpack, release: str) -> None
     unpack(release, "chain")
     sources = ["run:chain.1-train", "search:chain.2-search/top:2", "run:chain.4-federate"]
     Path("spec.json").write_text(json.dumps({**SHARED, "merge": {"sources": sources, "method": "uniform"}}))
-    assert read_json("run", "spec.json")[-1]["outcome"] == "done"
+    assert read_json("run", "spec.json", "--set", "allow_overlap=true")[-1]["outcome"] == "done"
