@@ -40,6 +40,9 @@ RESPELLED = {
 }
 """Signatures that cannot be spelled as both releases had them; `test_a_program_of_the_first_release_runs` has calls."""
 
+REMOVED = {"trainers:Context.balanced"}
+"""Names that the manual of 0.6.0 does not show."""
+
 
 def find_breaks(before: str, now: str) -> Iterator[str]:
     """Yield the parameters by which a call that fitted the signature `before` fails or does something else `now`."""
@@ -74,7 +77,7 @@ def test_breaking_changes_of_a_signature_are_found(now: str, breaks: list[str]) 
 @pytest.mark.parametrize("release", RECORDED)
 def test_documented_imports_take_the_same_calls(release: str) -> None:
     before, now = RECORDED[release]["objects"], public_surface.describe_objects(RECORDED[release]["documented"])
-    missing = dict.fromkeys(before.keys() - now.keys(), "is missing")
+    missing = dict.fromkeys(before.keys() - now.keys() - REMOVED, "is missing")
     callables = (name for name in before.keys() & now.keys() if before[name] is not None)
     changed = {name: list(find_breaks(before[name], now[name] or "")) for name in callables}
     assert (

@@ -152,7 +152,11 @@ def test_a_failing_candidate_is_reported_and_fails_the_run_only_if_it_is_the_las
 
 def test_a_candidate_whose_validation_fails_is_listed_as_failed(tmp_path, source):
     def run(*method):
-        spec = {**make_spec(tmp_path, source, method=list(method)), "task": f"{__name__}:Fragile"}
+        spec = {
+            **make_spec(tmp_path, source, method=list(method)),
+            "task": f"{__name__}:Fragile",
+            "allow_overlap": True,
+        }
         return start(check(spec), open_pool=open_inline_pool)
 
     outcome = run({"round": {"step": 5.0}}, "half")

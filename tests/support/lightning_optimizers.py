@@ -125,8 +125,30 @@ class Rows(lightning.LightningDataModule):
         return DataLoader(self.rows, batch_size=8, drop_last=True)
 
     def val_dataloader(self) -> DataLoader[Any]:
-        return DataLoader(self.rows, batch_size=43)
+        return DataLoader(TensorDataset(self.features.flip(1), self.rows.tensors[1]), batch_size=43)
 
 
 class Fit(LightningTask):
     module, data_module = Module, Rows
+
+
+class BatchMeans(Module):
+    """Averages its batches' losses, which weighs the samples of a short batch more."""
+
+    def on_validation_epoch_start(self) -> None:
+        self.losses: list[torch.Tensor] = []
+
+    def validation_step(self, batch: Any) -> None:
+        self.losses.append(self.training_step(batch))
+
+    def on_validation_epoch_end(self) -> None:
+        self.log("val_loss", torch.stack(self.losses).mean())
+
+
+class ShortBatch(Rows):
+    def val_dataloader(self) -> DataLoader[Any]:
+        return DataLoader(super().val_dataloader().dataset, batch_size=20)
+
+
+class Validate(LightningTask):
+    module, data_module = BatchMeans, ShortBatch

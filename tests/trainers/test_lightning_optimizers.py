@@ -53,6 +53,18 @@ def test_training_equals_the_trainers(describe, recipe):
     assert recipe != "warm_up" or replay(outcome.folder).same
 
 
+@pytest.mark.parametrize("sections", [{"train": {"workers": 1, "epochs": 1}}, {"federate": FEDERATE}])
+def test_validation_has_the_batches_of_the_modules_loader(describe, sections):
+    import lightning
+
+    from tests.support.lightning_optimizers import BatchMeans, ShortBatch
+
+    outcome, weights = run(describe(task="tests.support.lightning_optimizers:Validate", **sections))
+    (module := BatchMeans()).load_state_dict(weights)
+    (expected,) = lightning.Trainer(accelerator="cpu", **QUIET).validate(module, ShortBatch(), verbose=False)
+    assert outcome.metrics["validation_loss"] == pytest.approx(expected["val_loss"])
+
+
 def test_a_limit_of_steps_shortens_the_schedule(describe):
     _, weights = run(describe(train={"workers": 1, "epochs": EPOCHS, "max_steps": 12, "model": {"recipe": "warm_up"}}))
     torch.testing.assert_close(weights, fit("warm_up", max_steps=12))

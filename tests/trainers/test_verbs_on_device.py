@@ -88,7 +88,7 @@ RUNS = {
         Blobs,
         "federate",
         {**FEDERATE, "local": {**STEPS, "proximal": 0.1}, "personal": ["2.*"]},
-        "local_update",
+        "local_update average_personal",
     ),
     "stacked": (Blobs, "federate", {**FEDERATE, "together": 2}, "local_updates"),
     "stacked with batch norm": (BatchNormalized, "federate", {**FEDERATE, "together": 2}, "local_updates"),

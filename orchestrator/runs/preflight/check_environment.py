@@ -146,7 +146,11 @@ def _check_stages(spec: Spec, *, use_gpu: bool = False, loads_task: bool = True)
     from ripieno.orchestrator.runs.preflight.check_yaml_booleans import check_booleans
     from ripieno.orchestrator.runs.preflight.dry_run import dry_run_stages
     from ripieno.orchestrator.runtime.models.previous_stage_artifacts import map_previous_files
-    from ripieno.orchestrator.runtime.verb.task_training_settings import choose_training_settings, list_inherited_models
+    from ripieno.orchestrator.runtime.verb.task_training_settings import (
+        choose_evaluation_batch,
+        choose_training_settings,
+        list_inherited_models,
+    )
     from ripieno.orchestrator.runtime.workers.model_loading import open_previous
     from ripieno.trainers.devices import find_accelerator
 
@@ -165,6 +169,9 @@ def _check_stages(spec: Spec, *, use_gpu: bool = False, loads_task: bool = True)
             contexts[stage.task] = (yield from _load_context(stage, (*prefix, "task"))) if loads_task else None
             if previous and (context := contexts[stage.task]):
                 context.task.previous = open_previous(previous, context.device)
+            for default in [*choose_evaluation_batch(spec, context)] if (context := contexts[stage.task]) else ():
+                yield default
+                spec = apply_fallback(spec, default)
         if len(stage.given) != 1:
             continue
         context = contexts[stage.task]

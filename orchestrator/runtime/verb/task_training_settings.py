@@ -57,7 +57,7 @@ def choose_training_settings(
     loading: Mapping[str, Any] = {}
     with suppress(Exception, SystemExit):  # the dry run reports errors of the data
         context.dataset(Split.TRAIN)  # under the seed of the run's splits
-        loading = context.task._describe_loading()
+        loading = context.task._describe_loading(Split.TRAIN)
     loading = {key: value for key, value in loading.items() if key not in section.model_fields_set}
     values: Values = {(*keys, key): value for key, value in loading.items()}
     try:
@@ -66,6 +66,18 @@ def choose_training_settings(
     except _Refused as refused:
         yield Violation((refused.args[0], ("task",)), f"{format_keys(refused.args[0])}: {refused.args[1]}.")
     yield from (Violation((path,), "", fallback=value) for path, value in values.items() if value)
+
+
+def choose_evaluation_batch(spec: Spec, context: Context) -> Iterator[Violation]:
+    """Yield a Lightning task's own size of validation batches as a fallback. A hook may average over batches."""
+    is_open = "evaluation_batch_size" not in spec.model_fields_set
+    if is_open and isinstance(context.task, LightningTask) and behaviors.follows_lightning_settings(spec.behavior):
+        size = None
+        with suppress(Exception, SystemExit):  # the dry run reports errors of the data
+            context.whole_dataset(Split.VALIDATION)  # under the seed of the run's splits
+            size = context.task._describe_loading(Split.VALIDATION).get("batch_size")
+        if size:
+            yield Violation((("evaluation_batch_size",),), "", fallback=size)
 
 
 def list_inherited_models(spec: Spec, number: int) -> list[Mapping[str, Any]]:

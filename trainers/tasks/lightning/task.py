@@ -57,7 +57,7 @@ LOADERS = {Split.TRAIN: "train_dataloader", Split.VALIDATION: "val_dataloader", 
 class LightningTask(Task):
     """A task that minimizes `training_step` and reports what `validation_step` and `test_step` log.
 
-    `configure_optimizers` and the training loader give the settings that the spec leaves open. A hook, sampler or
+    `configure_optimizers` and the loaders give the settings that the spec leaves open. A hook, sampler or
     trainer attribute that is not supported is refused by name.
     """
 
@@ -275,9 +275,9 @@ class LightningTask(Task):
             return None
         return configure_optimizers(model, lambda: self._datamodules[Split.TRAIN], length)
 
-    def _describe_loading(self) -> Mapping[str, Any]:
-        """Return the training loader's settings, by their keys in a spec."""
-        batches = self._get_training_batches()
+    def _describe_loading(self, split: Split) -> Mapping[str, Any]:
+        """Return the settings of a split's loader, by their keys in a spec."""
+        batches = self._get_batch_sampler(split)
         return {} if batches is None else {"batch_size": batches.batch_size, "drop_last": batches.drop_last}
 
     @property
@@ -291,13 +291,13 @@ class LightningTask(Task):
         has_own_steps = (type(self).loss, type(self).metrics) != (LightningTask.loss, LightningTask.metrics)
         return model if has_own_steps or get_step_owner(model) is not model else ObservedModule(model)
 
-    def _get_training_batches(self) -> Any:
-        """Return the training loader's BatchSampler, or None if the task loads its data otherwise."""
-        loader = self._get_loader(Split.TRAIN) if type(self).data is LightningTask.data else None
+    def _get_batch_sampler(self, split: Split) -> Any:
+        """Return the BatchSampler of a split's loader, or None if the task loads its data otherwise."""
+        loader = self._get_loader(split) if type(self).data is LightningTask.data else None
         return getattr(loader, "batch_sampler", None)
 
     def _get_training_sampler(self) -> Any:
-        return getattr(self._get_training_batches(), "sampler", None)
+        return getattr(self._get_batch_sampler(Split.TRAIN), "sampler", None)
 
     def _get_replacing_sampler(self) -> Any:
         """Return the training sampler if it is weighted or draws with replacement, else None."""
