@@ -91,6 +91,7 @@ def _collect_calls(task: Task, model: nn.Module, example: Call) -> list[Call]:
             indices = torch.linspace(0, context.samples(Split.TRAIN) - 1, 2 * PROBES).long()
             for pair in indices.split(2):
                 call = record_call(task, model, context.batch(Split.TRAIN, pair))
+                call = call._replace(kwargs={name: call.kwargs[name] for name in example.kwargs})
                 if dict(call.tensors()).keys() == dict(example.tensors()).keys():
                     calls.setdefault(get_shapes(call), call)
     return list(calls.values())

@@ -29,7 +29,8 @@ from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.text_formatting import format_progress
 from ripieno.trainers import Split, build_model
-from ripieno.trainers.weights.model_description import read_model_arguments
+from ripieno.trainers.data.proxy_sampling import reserve_proxy
+from ripieno.trainers.weights.model_description import read_description, read_model_arguments
 from tests.runs.test_chain import Stages
 from tests.support.digits_runs import StopAfter, open_inline_pool
 from tests.support.digits_task import Digits
@@ -91,13 +92,16 @@ def make_spec(name: str, state: Path) -> Spec:
 
 
 def scores(file: Path) -> dict[str, float]:
-    """Return a model file's metrics on all validation and test data, computed with plain PyTorch."""
+    """Return a model file's metrics on the validation and test data outside a proxy set, by plain PyTorch."""
     task, metrics = Digits(), dict[str, float]()
     model = build_model(task, read_model_arguments(file))
     load_model(model, file)
     model.eval()
     for split in (Split.VALIDATION, Split.TEST):
         x, y = task.data(split).tensors  # type: ignore[attr-defined]
+        if split is Split.VALIDATION and (proxy_samples := read_description(file).splits[1]):
+            is_scored = ~torch.isin(torch.arange(len(y)), reserve_proxy(y, proxy_samples, 0)[1])
+            x, y = x[is_scored], y[is_scored]
         with torch.no_grad():
             outputs = model(x)
         metrics[f"{split}_accuracy"] = float((outputs.argmax(1) == y).double().mean())

@@ -107,7 +107,7 @@ def test_fedbn_keeps_each_clients_statistics(run, personal, tmp_path):
         assert model.norm.running_mean.tolist() == pytest.approx([5 * client] * 2, abs=0.2)
         assert torch.equal(model.head.weight, shared.head.weight)
         assert (model(inputs).argmax(1) == labels).float().mean() > 0.9
-    assert not shared.norm.running_mean.any()
+    assert shared.norm.running_mean.tolist() == pytest.approx([5, 5], abs=0.2)
     with pytest.raises(SourceMissing):
         ripieno.load(outcome.run, state=tmp_path, client=3)
 
@@ -218,7 +218,7 @@ def test_lists_make_a_grid_and_errors_name_the_written_key(make, search):
 
 
 def test_a_run_says_in_how_many_rounds_fedlaws_weights_were_kept(run):
-    outcome = run(DIGITS, {**SMALL, "rounds": 6, "aggregation": {"fedlaw": {"fine_tune": True}}})
+    outcome = run(DIGITS, {**SMALL, "rounds": 6, "aggregation": {"fedlaw": {"fine_tune": True, "guard": False}}})
     kept = sum(row["fedlaw_kept"] for row in read_rows(outcome, "rounds.arrow"))
     assert int(outcome.tags["ripieno.fedlaw_kept_rounds"]) == kept > 0
     assert dict(outcome.rows)["fedlaw kept rounds"].startswith(f"{kept:.0f} of 6")

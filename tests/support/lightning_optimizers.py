@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import Any
 
 import lightning
@@ -125,7 +126,7 @@ class Rows(lightning.LightningDataModule):
         return DataLoader(self.rows, batch_size=8, drop_last=True)
 
     def val_dataloader(self) -> DataLoader[Any]:
-        return DataLoader(TensorDataset(self.features.flip(1), self.rows.tensors[1]), batch_size=43)
+        return DataLoader(TensorDataset(1.1 * self.features, self.rows.tensors[1]), batch_size=43)
 
 
 class Fit(LightningTask):
@@ -136,13 +137,14 @@ class BatchMeans(Module):
     """Averages its batches' losses, which weighs the samples of a short batch more."""
 
     def on_validation_epoch_start(self) -> None:
-        self.losses: list[torch.Tensor] = []
+        self.losses: dict[int, list[torch.Tensor]] = defaultdict(list)  # by loader
 
     def validation_step(self, batch: Any) -> None:
-        self.losses.append(self.training_step(batch))
+        self.losses[0].append(self.training_step(batch))
 
     def on_validation_epoch_end(self) -> None:
-        self.log("val_loss", torch.stack(self.losses).mean())
+        self.log("val_loss", torch.stack(self.losses[0]).mean())
+        self.losses.clear()
 
 
 class ShortBatch(Rows):

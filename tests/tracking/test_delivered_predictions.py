@@ -30,7 +30,7 @@ from ripieno.trainers.tasks.example_model_inputs import Call
 from ripieno.trainers.training.task_interface import describe_interface, describe_targets
 from tests.support.digits_runs import open_inline_pool
 from tests.support.digits_task import Digits
-from tests.support.model_routes import LOOP, TRAIN, load_logged, predict, run
+from tests.support.model_routes import LOOP, TRAIN, load_logged, predict, run, write_logged
 
 pytestmark = pytest.mark.integration
 
@@ -367,3 +367,26 @@ def test_a_served_graph_creates_its_tensors_on_the_serving_device(tmp_path, dtyp
     export_traced(Positions(4, 2), [Call((torch.ones(3, 4, dtype=dtype),), {})], tmp_path / "model", logged)
     served = mlflow.pyfunc.load_model(str(tmp_path / "model"), model_config={"device": "meta"})
     assert served.get_raw_model()(torch.ones(5, 4, dtype=dtype, device="meta")).shape == (5, 2)
+
+
+class Keywords(nn.Linear):
+    def forward(self, x, labels=None):
+        logits = super().forward(x)
+        return {"logits": logits} if labels is None else {"logits": logits, "loss": cross_entropy(logits, labels)}
+
+
+class Labeled(Digits):
+    def model(self):
+        return Keywords(64, 10)
+
+    def loss(self, model, batch):
+        return model(x=batch[0].flatten(1), labels=batch[1])["loss"]
+
+    def metrics(self, model, batch):
+        return {"loss": self.loss(model, batch)}
+
+
+def test_a_logged_model_needs_no_labels():
+    trained, images = run(f"{__name__}:Labeled", train=SHORT), torch.rand(3, 64)
+    logged = mlflow.pytorch.load_model(str(write_logged(trained)))
+    torch.testing.assert_close(logged(x=images), ripieno.load(trained.run)(images))

@@ -20,7 +20,8 @@ from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.rng_seeding import derive_seed, seed_shared_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.example_model_inputs import Call, CallUnknown, record_call, save_call
+from ripieno.trainers.tasks.example_model_inputs import Call, CallUnknown, omit_labels, record_call, save_call
+from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.tasks.recorded_outputs import OutputsDiffer, RecordedOutputs, compare_outputs, record_outputs
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, view_bytes
 from ripieno.trainers.training.task_interface import describe_task
@@ -131,6 +132,7 @@ def record_example(inputs: Mapping[str, Tensors], params: Mapping[str, Json], co
         try:
             with context.for_work(0).randomness():
                 call = record_call(context.task, module, _get_example_batch(context))
+                call = call if isinstance(context.task, HuggingFaceTask) else omit_labels(module, call)
             save_call(call, file, _record_outputs(inputs.get("trained"), request, call, context).to_metadata())
         except CallUnknown as unknown:
             save_call(unknown, file)

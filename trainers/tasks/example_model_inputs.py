@@ -78,6 +78,14 @@ def record_call(task: ModelCaller, model: nn.Module, batch: Any, *, by_metrics: 
     )
 
 
+def omit_labels(model: nn.Module, call: Call) -> Call:
+    """Return the call without the keyword `labels`, which a served model's callers lack, unless the model needs it."""
+    if "labels" not in call.kwargs:
+        return call
+    bare = Call(call.args, {name: value for name, value in call.kwargs.items() if name != "labels"})
+    return call if _record_calls(lambda module, _: module(*bare.args, **bare.kwargs), model, None)[1] else bare
+
+
 def record_prediction_call(task: ModelCaller, model: nn.Module, batch: Sequence[Any]) -> Call:
     """Return the call whose output is evaluated, for a batch of inputs followed by targets.
 

@@ -16,6 +16,7 @@ from ripieno.orchestrator.engine.spaces.space_discretization import cover_option
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
 from ripieno.orchestrator.runtime.strategy.batch_assignment import UNBOUNDED, count_blocks_per_epoch
+from ripieno.orchestrator.runtime.strategy.model_evaluation import PART_SAMPLES
 from ripieno.orchestrator.spec.multi_stage_specs import preview_stage
 from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.shared_sections import EveryEpochs
@@ -77,7 +78,7 @@ def choose_evaluation_batch(spec: Spec, context: Context) -> Iterator[Violation]
             context.whole_dataset(Split.VALIDATION)  # under the seed of the run's splits
             size = context.task._describe_loading(Split.VALIDATION).get("batch_size")
         if size:
-            yield Violation((("evaluation_batch_size",),), "", fallback=size)
+            yield Violation((("evaluation_batch_size",),), "", fallback=min(size, PART_SAMPLES))
 
 
 def list_inherited_models(spec: Spec, number: int) -> list[Mapping[str, Any]]:

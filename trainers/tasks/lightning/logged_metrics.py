@@ -120,7 +120,7 @@ def snapshot_attributes(module: nn.Module, searched: Collection[str] = ()) -> di
         module: The LightningModule.
         searched: Attributes that are also searched inside, even if they are private, lists or helper modules.
     """
-    public = {name: value for name, value in vars(module).items() if name[0] != "_" and not isinstance(value, list)}
+    public = {name: value for name, value in vars(module).items() if name[0] != "_" and not _holds_lists(value)}
     public |= dict(module.named_buffers(recurse=False))
     helpers = {
         name: child
@@ -159,18 +159,37 @@ def require_unchanged(before: Mapping[str, Any], after: Mapping[str, Any], metho
             )
 
 
+def _holds_lists(value: Any) -> bool:
+    """Return whether a value is a list, or a dict of lists such as one for each loader."""
+    return isinstance(value, list) or (isinstance(value, dict) and all(isinstance(x, list) for x in value.values()))
+
+
+def _find_lists(module: nn.Module) -> dict[str, list[Any]]:
+    """Return the module's lists by name. One in a dict also has a space and the JSON of its key."""
+    found = {}
+    for name, value in vars(module).items():
+        if isinstance(value, list):
+            found[name] = value
+        elif _holds_lists(value):
+            found |= {f"{name} {json.dumps(key)}": value[key] for key in value if isinstance(key, int | str)}
+    return found
+
+
 def list_lengths(module: nn.Module) -> dict[str, int]:
-    """Return the lengths of the module's list attributes."""
-    return {name: len(value) for name, value in vars(module).items() if isinstance(value, list)}
+    """Return the lengths of the module's lists."""
+    return {path: len(items) for path, items in _find_lists(module).items()}
 
 
 def take_appended(module: nn.Module, lengths: Mapping[str, int]) -> dict[str, list[Any]]:
-    """Remove and return the items that were appended to list attributes since `list_lengths`."""
+    """Remove and return the items that were appended to the module's lists since `list_lengths`."""
     appended = {}
-    for name, length in list_lengths(module).items():
-        if items := getattr(module, name)[lengths.get(name, 0) :]:
-            appended[name] = items
-            del getattr(module, name)[length - len(items) :]
+    for path, items in _find_lists(module).items():
+        if added := items[lengths.get(path, 0) :]:
+            appended[path] = added
+            del items[-len(added) :]
+        name, _, key = path.partition(" ")
+        if key and path not in lengths:
+            del vars(module)[name][json.loads(key)]
     return appended
 
 
@@ -196,8 +215,10 @@ def export_state(module: nn.Module, record: Mapping[str, Any]) -> dict[str, Metr
 def restore_state(module: nn.Module, records: Sequence[Mapping[str, Any]], metrics: Mapping[str, Any]) -> None:
     """Give a new module the lists and torchmetrics states of all batches, reduced as torchmetrics does across ranks."""
     for record in records:
-        for name, items in record["lists"].items():
-            vars(module).setdefault(name, []).extend(items)
+        for path, items in record["lists"].items():
+            name, _, key = path.partition(" ")
+            owner = vars(module).setdefault(name, {}) if key else vars(module)
+            owner.setdefault(json.loads(key) if key else name, []).extend(items)
     for path, metric in find_metrics(module).items():
         states = [record["states"][path] for record in records if path in record["states"]]
         for name, reduce in get_private(metric, "_reductions").items() if states else ():
