@@ -226,9 +226,11 @@ def _try_model(task: Task, arguments: Mapping[str, Any]) -> str:
     """Return the exception that model() raises for these arguments, or ""."""
     import torch
 
+    from ripieno.trainers.tasks.data_seeding import call_model
+
     try:
         with torch.device("meta"), warnings.catch_warnings(action="ignore"):
-            task.model(**strip_freeze_patterns(arguments))
+            call_model(task, strip_freeze_patterns(arguments))
     except ARGUMENT_ERRORS as error:
         description = f"{type(error).__name__}: {' '.join(str(error).split())}".rstrip(".")
         return "" if "meta" in description else description

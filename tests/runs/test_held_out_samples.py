@@ -1,5 +1,7 @@
 """No sample scores or ranks a model that it, or an ancestor, was trained on."""
 
+from functools import cached_property
+
 import pytest
 import torch
 from torch import nn
@@ -69,6 +71,30 @@ class ValidatesOnPartOfTest(TwoSets):
     def data(self, split):
         data = super().data(split)
         return [data[index] for index in range(119, 19, -1)] if split is Split.VALIDATION else data
+
+
+class Centered(nn.Linear):
+    def forward(self, inputs):
+        return super().forward(inputs - self.mean)
+
+
+class ReadsInModel(Noise):
+    def model(self):
+        model = Centered(8, 2)
+        model.mean = torch.stack([inputs for inputs, _ in self.data(Split.TRAIN)]).mean(0)
+        return model
+
+
+class CachesSplits(Noise):
+    @cached_property
+    def parts(self):
+        return random_split(draw(self.rows, 0), [0.5, 0.25, 0.25])
+
+    def model(self):
+        return nn.Linear(len(self.parts[0][0][0]), 2)
+
+    def data(self, split):
+        return self.parts[list(Split).index(split)]
 
 
 def make_spec(state, task="Noise", **keys):
@@ -234,3 +260,20 @@ def test_the_hashes_stay_out_of_the_stored_spec(tmp_path):
     spec = check(make_spec(tmp_path, federate=FEDERATE))
     assert [samples.count for samples in spec.held_out.trained] == [200, 40]
     assert spec.held_out.trained[0].hashes[:20] not in spec.model_dump_json() + repr(spec)
+
+
+def test_a_model_that_reads_the_data_gets_the_runs_training_split(tmp_path):
+    run(tmp_path, "a", "ReadsInModel", train=TRAIN, seed=3, data_seed=5)
+    expected = torch.stack([inputs for inputs, _ in split_plainly(5, Split.TRAIN)]).mean(0)
+    torch.testing.assert_close(ripieno.load("a", state=tmp_path).mean, expected)
+
+
+def test_cached_splits_do_not_depend_on_whether_the_model_or_the_data_comes_first(tmp_path):
+    spec = check(make_spec(tmp_path, "CachesSplits", train=TRAIN, seed=3))
+    first, second = (Context(load_task(spec.task, compute=spec.compute), spec.seed) for _ in range(2))
+    second.dataset(Split.TEST)
+    torch.testing.assert_close(first.new_model({}).weights(), second.new_model({}).weights())
+    assert first.dataset(Split.TEST).indices == split_plainly(0, Split.TEST).indices
+    run(tmp_path, "a", "CachesSplits", train=TRAIN, seed=3)
+    found = run(tmp_path, "b", "CachesSplits", train={**TRAIN, "start": "run:a"}, seed=4)
+    assert found["test_checksum"] == compute_checksum(split_plainly(0, Split.TEST))

@@ -71,7 +71,8 @@ class Project:
 def test_only_workers_build_and_run_the_model_and_a_replay_needs_their_device(tmp_path):
     project = Project(tmp_path, TRAIN)
     project.ripieno("run", "spec.yaml", "--name", "r")
-    assert (project.find("pass"), project.find("build")) == ({("worker", standin.NAME)}, {("worker", "-")})
+    assert project.find("build") == {("worker", "-")}
+    assert project.find("pass") == {("worker", standin.NAME), ("worker", "cpu")}, "the file is checked on the CPU"
     assert read_run(tmp_path / "runs" / "r").started.fingerprint["device"] == GPU
 
     assert project.replay("r")["weights_sha256"] == project.get_hash("r")

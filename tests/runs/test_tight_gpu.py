@@ -68,7 +68,8 @@ def test_a_small_llama_trains_evaluates_and_exports_as_the_check_estimates(tmp_p
     assert load_outcome(tmp_path / "runs" / "r").metrics["test_loss"] == pytest.approx(loss, rel=1e-5)
 
 
-def test_the_check_accepts_the_spec_at_7b_for_80_gb_and_refuses_a_gpu_that_cannot_hold_a_sample(tmp_path):
+def test_the_check_accepts_the_spec_at_7b_for_80_gb_and_refuses_a_gpu_that_cannot_hold_a_sample(tmp_path, monkeypatch):
+    monkeypatch.setitem(SPEC, "task", "tests.support.measured_llama:UnloadableLora")
     llama.write_large_checkpoint(tmp_path)
     estimate_bytes, sizes = check(tmp_path, llama.GPU_BYTES)
     assert llama.count_weight_bytes(llama.LARGE) < estimate_bytes <= llama.GPU_BYTES

@@ -1,4 +1,4 @@
-"""A run warns if the model that it delivers is clearly worse than a model that it already had."""
+"""A search delivers no model that is clearly worse than one it already had, and a merge says if it does."""
 
 import pyarrow as pa
 import pytest
@@ -12,8 +12,7 @@ pytestmark = pytest.mark.integration
 
 def run(state, **verb):
     spec = {"task": "tests.support.digits_task:Digits", "state": str(state), "tracking": {"enabled": False}, **verb}
-    outcome = start(check(spec), open_pool=open_inline_pool)
-    return outcome, " ".join(text for label, text in outcome.rows if label == "warning")
+    return start(check(spec), open_pool=open_inline_pool)
 
 
 def read_rows(outcome, name):
@@ -25,20 +24,22 @@ def read_rows(outcome, name):
 def test_a_merge_names_the_source_that_beats_it(tmp_path, alpha, is_worse):
     parents = {"count": 2, "start_epochs": 0.3, "epochs": 2.0, "batch_size": 50}
     merge = {"workers": 2, "parents": parents, "method": {"task_arithmetic": {"alpha": alpha}}}
-    outcome, warning = run(tmp_path, merge=merge)
+    outcome = run(tmp_path, merge=merge)
     best = max(row["value"] for row in read_rows(outcome, "candidates") if row["kind"] == "source")
     assert (outcome.metrics["validation_accuracy"] < 0.99 * best) == is_worse
-    assert (f"{best:.4g}" in warning) == is_worse
+    verdict = dict(outcome.rows)["verdict"]
+    assert f"{best:.4g}" in verdict
+    assert "worse" in verdict or not is_worse
 
 
-def test_a_search_names_the_saved_trial_that_beats_its_retrained_model(tmp_path):
+def test_a_search_delivers_the_saved_trial_that_beats_its_retrained_model(tmp_path):
     """After a few steps the seed decides the accuracy, so the best of many trials is lucky."""
     search = {"workers": 2, "space": {"optimizer.lr": {"log": [0.05, 0.1]}}, "method": "random", "batch_size": 50}
     were_worse = []
     for seed, (trials, epochs) in enumerate([(12, 0.2), (12, 0.2), (12, 0.2), (1, 3.0), (1, 3.0)]):
         settings = {**search, "trials": trials, "epochs": epochs, "confirm": {"top": 1}}
-        outcome, warning = run(tmp_path, search=settings, seed=seed)
+        outcome = run(tmp_path, search=settings, seed=seed)
         best = max(row["value"] for row in read_rows(outcome, "trials"))
-        were_worse.append(outcome.metrics["validation_accuracy"] < 0.99 * best)
-        assert (f"{best:.4g}" in warning) == were_worse[-1]
+        assert outcome.metrics["validation_accuracy"] >= 0.99 * best
+        were_worse.append(any("better than its retrained" in text for _, text in outcome.rows))
     assert any(were_worse)

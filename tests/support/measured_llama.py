@@ -33,3 +33,12 @@ class MeasuredLora(Lora):
                 print(json.dumps([*self._latest, torch.accelerator.max_memory_allocated()]), file=file)
         torch.accelerator.reset_peak_memory_stats()
         self._latest = kind, len(batch["input_ids"])
+
+
+class UnloadableLora(MeasuredLora):
+    """Its weights fit neither in this machine's memory nor in the stand-in's, which is the same."""
+
+    def model(self, **arguments: Any) -> Any:
+        if type(probe := torch.empty(0)) is torch.Tensor and not probe.is_meta:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        return super().model(**arguments)

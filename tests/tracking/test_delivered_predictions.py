@@ -1,5 +1,6 @@
 """A delivered model predicts what its run scored, in the units of its data. The oracle is the bare module."""
 
+import pickle
 import runpy
 from pathlib import Path
 
@@ -107,7 +108,6 @@ def describe():
         ({"convert": lambda y: y.sqrt() / 100, "compare": l1_loss}, lambda z: (100 * z) ** 2),
         ({"convert": keep, "compare": lambda z, y: l1_loss(z, y.log())}, torch.exp),
         ({"convert": keep, "compare": lambda z, y: mse_loss(z * 1e5 + 3e5, y)}, lambda z: z * 1e5 + 3e5),
-        ({"convert": keep, "compare": poisson_nll_loss, "column": ("rooms",)}, torch.exp),
         ({"convert": lambda y: y ** (1 / 3), "inverse": lambda z: z**3}, lambda z: z**3),
         (
             {
@@ -137,8 +137,9 @@ def test_the_inverse_is_found_wherever_the_units_change(change, attributes, inve
         {"convert": keep, "compare": lambda z, y: softplus((z.T - z) * (y - y.T).sign()).mean()},
         {"convert": lambda y: (y > 3e5).float()},
         {"convert": lambda y: y / 1e6, "compare": nn.functional.binary_cross_entropy_with_logits},
+        {"compare": lambda z, y: z.square().mean()},
     ],
-    ids=["plain", "logarithmic error", "ranking", "labels", "logits"],
+    ids=["plain", "logarithmic error", "ranking", "labels", "logits", "unused targets"],
 )
 def test_outputs_that_are_in_no_other_units_stay(change, attributes):
     change(**attributes)
@@ -153,8 +154,10 @@ def test_outputs_that_are_in_no_other_units_stay(change, attributes):
         {"convert": keep, "compare": lambda z, y: mse_loss(z, y ** (1 / 3))},
         {"width": 2, "compare": lambda z, y: nn.functional.gaussian_nll_loss(z[:, :1], y, z[:, 1:].exp())},
         {"inverse": lambda z: np.exp(z.numpy())},
+        {"convert": keep, "compare": poisson_nll_loss, "column": ("rooms",)},
+        {"convert": keep, "compare": lambda z, y: mse_loss(z, y) + z.square().mean() / 2},
     ],
-    ids=["cube root", "clamp", "in the loss", "mean and variance", "declared with NumPy"],
+    ids=["cube root", "clamp", "in the loss", "mean and variance", "declared with NumPy", "Poisson", "penalty"],
 )
 def test_an_inverse_that_is_not_proved_is_asked_for(change, attributes):
     change(**attributes)
@@ -181,6 +184,32 @@ def test_every_route_gives_the_targets_own_units(task, sections):
     for found in (*(table.prediction.tolist() for table in tables), served.predict(AREAS[:, None]).squeeze()):
         np.testing.assert_allclose(found, expected, rtol=1e-4)
     assert list(predict(task, trained).target) == list(ROWS.price[2::3])
+
+
+def test_a_loss_that_bypasses_the_models_call_is_followed_or_asked_about(change, monkeypatch):
+    monkeypatch.setattr(Prices, "loss", lambda self, model, batch: mse_loss(batch[0] @ model.weight, batch[1]))
+    assert "inverse_transform" in describe()[1]
+    change(convert=keep)
+    assert describe() == ([], "")
+    monkeypatch.setattr(Prices, "loss", lambda self, model, batch: mse_loss(model.forward(batch[0]), batch[1] / 1e5))
+    assert restore_targets(describe()[0], torch.ones(1, 1)).item() == pytest.approx(1e5, rel=1e-3)
+
+
+@pytest.mark.parametrize("encoding", ["cp1250", "utf-16"])
+def test_a_table_is_trained_and_predicted_in_its_declared_encoding(monkeypatch, encoding):
+    def read(self, split):
+        table = ArrowData("areas.csv", [["área"], "size"], None, "cache", classes=names, encoding=encoding)
+        return Subset(pickle.loads(pickle.dumps(table)), range(list(ripieno.Split).index(split), len(table), 3))
+
+    names = ["malý", "větší"]
+    rows = pd.DataFrame({"área": INPUTS[:, 0], "size": [names[int(area > 100)] for area in AREAS]})
+    rows.to_csv("areas.csv", index=False, encoding=encoding)
+    for name, value in {"data": read, "width": 2, "loss": ripieno.Task.loss}.items():
+        monkeypatch.setattr(Prices, name, value)
+    trained = run(PRICES, train=SHORT)
+    assert list(predict(PRICES, trained, files="areas.csv", encoding=encoding).target) == list(rows["size"])
+    with pytest.raises(SpecInvalid, match="encoding"):
+        predict(PRICES, trained, files="areas.csv")
 
 
 def test_labels_that_were_renumbered_are_predicted_as_written(change, monkeypatch):

@@ -74,6 +74,18 @@ def test_a_failed_pass_and_the_comparison_leave_no_trace(monkeypatch, caplog):
     assert "micro_batch_size" in warning
 
 
+def test_a_loss_on_the_hardest_samples_is_refused(monkeypatch):
+    class Hardest(Tight):
+        def loss(self, model, batch):
+            losses = cross_entropy(model(batch[0]), batch[1], reduction="none")
+            return losses.topk(min(20, len(losses))).values.mean()
+
+    worker = Worker(task=Hardest())
+    monkeypatch.setenv(HOLDS, "32")
+    with pytest.raises(WorkFailed, match="weighted mean"):
+        worker.compute_gradient(batch_size=64)
+
+
 def test_batch_norm_is_refused_with_a_size_that_works(monkeypatch):
     monkeypatch.setenv(HOLDS, "9")
     worker = Worker({"norm": True})

@@ -89,7 +89,7 @@ def conform_dataset(task: Task, data: Any) -> Any:
     found.pop(TARGET_TRANSFORM, None)
     is_reordered = "input columns" in found and found["input columns"].is_reordering
     follows = is_reordered or trained.task == type(task).__name__
-    path, _, transform, cache, clients, classes, nulls, strings, inverse = data._arguments
+    path, _, transform, cache, clients, classes, nulls, strings = data._arguments
     columns: Any = data.columns
     if "classes" in found:
         values = dict(zip(flatten_names(own.classes), classes, strict=True))
@@ -103,7 +103,8 @@ def conform_dataset(task: Task, data: Any) -> Any:
                 fix = "The transform could not be saved with the model, so restore the data and code of the training"
                 raise DataInvalid(name, f"{changed.describe('the model', 'the dataset')}. {fix}")
             transform = _make_transform(trained, data)
-    return ArrowData(path, columns, transform, cache, clients, classes, nulls, strings, inverse) if found else data
+    unchanged = data._inverse_transform, data._encoding
+    return ArrowData(path, columns, transform, cache, clients, classes, nulls, strings, *unchanged) if found else data
 
 
 def _make_transform(trained: ModelInterface, data: ArrowData) -> Any:

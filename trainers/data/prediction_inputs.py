@@ -26,6 +26,7 @@ from ripieno.trainers.tabular_files.data_file_reader import detect_format
 from ripieno.trainers.tabular_files.json_column import JSON
 from ripieno.trainers.tabular_files.json_reader import JsonCells
 from ripieno.trainers.tabular_files.path_resolution import ENCODING, DataFile, resolve_data_files
+from ripieno.trainers.tasks.data_seeding import load_split
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.tasks.huggingface_chat import PROMPT
@@ -80,7 +81,7 @@ def load_new_files(
 
 
 def _read_like_test_data(task: Task, files: Sequence[str], encoding: str) -> ArrowData:
-    data = task.data(Split.TEST)
+    data = load_split(task, Split.TEST)
     while isinstance(data, Subset):
         data = data.dataset
     if type(data) is not ArrowData:
@@ -91,7 +92,7 @@ def _read_like_test_data(task: Task, files: Sequence[str], encoding: str) -> Arr
             f"samples from files. Define {name}.load_files(files)",
         )
     conformed: ArrowData = conform_dataset(task, data)
-    return conformed.with_files(files)
+    return conformed.with_files(files, encoding)
 
 
 def _require_raw_inputs(task: HuggingFaceTask, where: str) -> None:

@@ -53,7 +53,7 @@ class Shards(Dataset[Any]):
         truncate: bool = False,
     ) -> None:
         self._parts, self._read = parts, read
-        self._truncates = truncate or not behaviors.rejects_long_shards(get_reading_behavior())
+        self._truncates = truncate is True or not behaviors.rejects_long_shards(get_reading_behavior())
         self._read_s = 0.0  # of the slowest shard so far
         self._sizes = [samples] * len(parts) if isinstance(samples, int) else list(samples)
         if len(self._sizes) != len(parts) or min(self._sizes, default=0) < 1:

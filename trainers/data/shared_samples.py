@@ -33,6 +33,8 @@ CPU_BUDGET_S, WALL_BUDGET_S = 0.2, 2.0
 MIN_SHARE = 0.01
 """A smaller overlap is tolerated, because most public datasets have some."""
 
+MANY_DUPLICATES, MIN_RARE_SHARE = 0.1, 1 / 3
+
 MIN_EVIDENCE = 10.0
 """The log-likelihood ratio from which duplicates do not explain an overlap. It equals 4.5 standard errors."""
 
@@ -76,14 +78,20 @@ def estimate_overlap(scored: SampleHashes, trained: SampleHashes) -> float:
     """Return the share of `scored` that is also in `trained`, or 0 if duplicates explain it.
 
     Where few different samples exist, a new one equals a training sample as often as one training sample equals
-    another. The overlap counts only if it is significantly higher than that, by a likelihood-ratio test.
+    another. The overlap counts only if it is significantly higher than that, by a likelihood-ratio test. Splits may
+    also differ in their distribution, as in time. So where duplicates abound, the rare samples must overlap too.
     """
-    counts = Counter(trained.hashes)
+    counts, own = Counter(trained.hashes), Counter(scored.hashes)
     found = sum(hashed in counts for hashed in scored.hashes)
     repeated = sum(count for count in counts.values() if count > 1)
     probes, known = len(scored.hashes), len(trained.hashes)
     if found * known <= repeated * probes:
         return 0.0
+    rare = [hashed for hashed, count in own.items() if count == 1]
+    if max(repeated / known, 1 - len(rare) / probes) > MANY_DUPLICATES:
+        rare_found = sum(counts[hashed] == 1 for hashed in rare)
+        if rare_found * trained.size / known <= MIN_RARE_SHARE * len(rare):
+            return 0.0
     cells = ((found, probes), (repeated, known))
     evidence = sum(_fit(*cell) for cell in cells) - _fit(found + repeated, probes + known)
     share = min(1.0, found / probes * trained.size / known)

@@ -27,6 +27,7 @@ from ripieno.trainers.models.reserved_kwarg_names import (
 from ripieno.trainers.models.supernet_module import Supernet
 from ripieno.trainers.optimizing.task_optimizer import Length
 from ripieno.trainers.stored_run_reading import read_as
+from ripieno.trainers.tasks.data_seeding import call_model
 from ripieno.trainers.tasks.output_kinds import OUTPUT_KINDS
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.weights.quantized_parameters import prepare_quantized
@@ -59,7 +60,7 @@ def build_model(task: Task, arguments: Mapping[str, Any]) -> nn.Module:
             return Stacked(members, arguments[OUTPUTS], **options)
         return Ensemble(members, **options)
     with read_as(task._compute.behavior):
-        model = task.model(**strip_freeze_patterns(arguments))
+        model = call_model(task, strip_freeze_patterns(arguments))
     for pattern in arguments.get(FROZEN, ()):
         if pattern != UNCONFIGURED:
             _freeze(model, pattern)

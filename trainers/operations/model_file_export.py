@@ -14,6 +14,7 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
+from ripieno._shared.machine_size import measure_machine
 from ripieno.trainers.merging.io.peft_base_checkpoint import find_base_reference
 from ripieno.trainers.models.model_construction import build_model
 from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
@@ -32,6 +33,7 @@ from ripieno.trainers.weights.lazy_tensors import select_lazily
 from ripieno.trainers.weights.model_description import parse_description
 from ripieno.trainers.weights.model_file import load_tensors
 
+MODEL_COPIES = 3  # the weights, the trained model and a new one; Linux would end the process without an error
 EXAMPLE_SAMPLES = 2  # samples in MLflow's input example; tracing with one would fix the batch dimension
 
 
@@ -148,7 +150,8 @@ def _record_outputs(weights: Tensors | None, request: RecordExample, call: Call,
     else:
         model.load(weights)
     recorded = request.recorded or record_outputs(model.module, call, context.device)
-    checks = recorded.values and not model.has_base  # no process loads a large frozen base twice
+    fits = MODEL_COPIES * sum(tensor.nbytes for tensor in weights.values()) <= measure_machine().memory_bytes
+    checks = recorded.values and fits and not model.has_base  # no process loads a large frozen base twice
     mismatch = _find_mismatch(weights, request, call, recorded, context) if checks else ""
     return replace(recorded, weights_sha256=request.weights_sha256, mismatch=mismatch)
 

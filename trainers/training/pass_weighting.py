@@ -134,6 +134,8 @@ class DividedWork:
         if self.kind == TRAINING:
             count = count_random_access(self.context.dataset(self.split))
             batches[1::2] = torch.randint(count, (COMPARISONS // 2, size), generator=generator)
+        if self.size > size < len(indices):  # a loss on the k hardest samples is a plain mean in a smaller batch
+            batches[0] = indices[torch.randperm(len(indices), generator=generator)[: self.size]]
         return batches
 
     def _load(self, indices: Tensor) -> Callable[[slice], Means]:

@@ -11,6 +11,7 @@ from torch import nn
 from ripieno.trainers.data.dataset_interface import describe_dataset, unwrap_subsets
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.model_interface import TARGET_TRANSFORM, find_differences
+from ripieno.trainers.tasks.data_seeding import load_split
 from ripieno.trainers.tasks.example_model_inputs import transforms_inputs_in_loss
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.tasks.huggingface_interface import require_same_tokens
@@ -83,7 +84,7 @@ def _require_trained_preprocessing(context: Context) -> None:
     name = type(task).__name__
     fix = f"restore the data and code of {trained.task}.data, or define {name}.load_files(files)"
     if trained.task != name:  # the model's own task gets the model's preprocessing
-        found = [*find_differences(trained, describe_dataset(task.data(split)))]
+        found = [*find_differences(trained, describe_dataset(load_split(task, split)))]
         follows = any(each.subject == "input columns" and each.is_reordering for each in found)
         for difference in found:
             if not follows and difference.subject not in ("classes", TARGET_TRANSFORM):  # both are converted
@@ -113,7 +114,7 @@ def find_prediction_inverse(context: Context, module: nn.Module) -> list[Any]:
         declares = getattr(unwrap_subsets(context.dataset(split)), "_inverse_transform", None) is not None
         if declares or not trained.describes_targets:
             found = describe_targets(context, module)
-            subjects = {each.subject for each in find_differences(trained, describe_dataset(task.data(split)))}
+            subjects = {each.subject for each in find_differences(trained, describe_dataset(load_split(task, split)))}
             if not subjects & {TARGET_TRANSFORM if trained.describes_targets else "transform"}:
                 inverse, problem = found
             elif any(found) and (problem or not trained.describes_targets):

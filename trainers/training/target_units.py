@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
@@ -19,6 +20,7 @@ from ripieno.trainers.data.arrow.transform_recording import record_function
 from ripieno.trainers.data.batch_collation import load_batch
 from ripieno.trainers.data.dataset_interface import unwrap_subsets
 from ripieno.trainers.errors import DataInvalid
+from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.standalone_predictor import VALUES
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.metrics import Weighted
@@ -40,6 +42,7 @@ LINKS: tuple[tuple[Function, Function], ...] = (
 SCANNED_ROWS, COMPARED_ROWS = 100_000, 32
 MIN_DISTINCT = 3  # any function fits two values
 TOLERANCE = 2e-5  # of the transformed targets' range
+MAX_RESIDUAL = 1e-3  # of the loss for outputs that equal the targets
 BISECTIONS, ASINH_BOUND = 45, 40.0
 DECLARE = "Give the ArrowData inverse_transform=lambda y: …, or `lambda y: y` to keep the outputs as they are"
 
@@ -90,10 +93,12 @@ def find_target_inverse(context: Context, module: nn.Module | None, split: Split
     if module is not None and outputs is not None:
         if ((targets >= 0) & (targets <= 1)).all() and find_output_kind(task, module, load(), outputs) != VALUES:
             return []
+        if task._has_custom_loss and _ignores_targets(task, module, load):
+            return []
         if task._has_custom_loss and outputs.numel() == targets.numel():
-            with suppress(Exception):  # the loss need not accept made-up outputs
-                targets = _minimize_loss(_make_slopes(task, module, load, outputs), targets.double().flatten())
-    if ((targets == 0) | (targets == 1)).all() or any(_are_equal(targets, column) for column in data._gather(rows)):
+            targets = _find_best_outputs(task, module, load, outputs, targets, raw)
+    is_binary = ((targets == 0) | (targets == 1)).all()
+    if is_binary or any(_are_equal(targets, column) for column in data._gather(rows)):
         return []
     inverse = _fit_inverse(raw.reshape(len(rows), -1), targets.reshape(len(rows), -1), ascends=bool(task.quantiles))
     if inverse is None or not (outputs is None or task.quantiles or outputs.numel() == raw.numel()):
@@ -125,24 +130,51 @@ def _are_equal(targets: Tensor, column: Any) -> bool:
         return False
     found, own = targets.double().flatten(), column.double().flatten()
     known = found.isfinite() & own.isfinite()
-    return torch.allclose(found[known], own[known], rtol=_get_rounding(targets), atol=1e-12)
+    return bool(known.any()) and torch.allclose(found[known], own[known], rtol=_get_rounding(targets), atol=1e-12)
 
 
 def _get_rounding(values: Tensor) -> float:
     return max(1e-6, torch.finfo(values.dtype).eps if values.is_floating_point() else 0)
 
 
-def _make_slopes(task: Task, module: nn.Module, load: Callable[[], Any], outputs: Tensor) -> Function:
-    """Return the gradient of the task's loss as a function of the model's flattened outputs."""
-    spare = copy(task)  # its loss may keep a running mean
+def _ignores_targets(task: Task, module: nn.Module, load: Callable[[], Any]) -> bool:
+    """Return whether the loss stays the same with other targets, as an autoencoder's does."""
+    with suppress(Exception):  # the batch may have any form
+        losses = []
+        for shift in (0, 1):
+            *inputs, targets = load()
+            with seed_rngs(0, targets.device):
+                losses.append(_compute_loss(task, module, [*inputs, targets + shift]))
+        return torch.equal(*losses)
+    return False
 
-    def compute_slopes(made_up: Tensor) -> Tensor:
+
+def _compute_loss(task: Task, module: nn.Module, batch: Any) -> Tensor:
+    loss = copy(task).loss(module, batch)  # the task may keep a running mean
+    return torch.as_tensor(loss.mean if isinstance(loss, Weighted) else loss)
+
+
+def _find_best_outputs(
+    task: Task, module: nn.Module, load: Callable[[], Any], outputs: Tensor, targets: Tensor, raw: Tensor
+) -> Tensor:
+    """Return the outputs that the task's loss asks for, flattened. They are NaN if their units are unknown."""
+    targets = targets.double().flatten()
+
+    def evaluate(made_up: Tensor) -> tuple[Tensor, Tensor]:
         leaf = made_up.to(outputs).reshape(outputs.shape).requires_grad_()
-        with torch.enable_grad(), module.register_forward_hook(lambda *_: leaf.clone()):
-            loss = spare.loss(module, load())
-            return torch.autograd.grad(loss.mean if isinstance(loss, Weighted) else loss, leaf)[0].flatten().cpu()  # type: ignore[arg-type]
+        with torch.enable_grad(), patch.object(module, "forward", lambda *_, **__: leaf.clone()):
+            loss = _compute_loss(task, module, load())
+            return loss.detach(), torch.autograd.grad(loss, leaf)[0].flatten().cpu()
 
-    return compute_slopes
+    try:
+        best = _minimize_loss(lambda made_up: evaluate(made_up)[1], targets)
+        # A penalty also moves the minimum, but leaves an error there.
+        if best is targets or evaluate(best)[0].abs() <= MAX_RESIDUAL * evaluate(targets)[0].abs():
+            return best
+    except Exception:  # the loss calls only submodules, so the model's own method may undo a transform
+        if _are_equal(targets, raw):
+            return targets
+    return torch.full_like(targets, torch.nan)
 
 
 def _minimize_loss(compute_slopes: Function, targets: Tensor) -> Tensor:

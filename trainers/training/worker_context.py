@@ -41,6 +41,7 @@ from ripieno.trainers.optimizing.functional_optimizer import Stepper
 from ripieno.trainers.optimizing.lr_schedules import Schedule, Scheduled
 from ripieno.trainers.rng_seeding import are_draws_secret, derive_seed, make_secret_rng, seed_rngs, seed_shared_rngs
 from ripieno.trainers.secure_aggregation import Party
+from ripieno.trainers.tasks.data_seeding import load_split
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.metric_accumulation import FINGERPRINT
 from ripieno.trainers.tasks.sample_costs import read_sample_costs
@@ -562,9 +563,8 @@ class Context:
     def whole_dataset(self, split: Split) -> Dataset[Any]:
         """Return the cached result of `Task.data`. Raises ClassesDiffer."""
         if split not in self._datasets:
-            seed = self.task._compute.splits.seed
-            with seed_shared_rngs(self.run_seed if seed is None else seed, self.device):
-                data = conform_dataset(self.task, self.task.data(split))
+            with seed_shared_rngs(self.run_seed, self.device):  # for a stored run without a data seed
+                data = conform_dataset(self.task, load_split(self.task, split, self.device))
             self._require_same_classes({**self._datasets, split: data})
             self._datasets[split] = data
         return self._datasets[split]

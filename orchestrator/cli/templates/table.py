@@ -1,4 +1,4 @@
-"""A classifier for the rows of a CSV file. To use your own file, change the first three constants."""
+"""A classifier for the rows of a CSV file. To use your own file, change the first four constants."""
 
 from pathlib import Path
 from typing import Any
@@ -11,10 +11,11 @@ from ripieno import Split, Task
 from ripieno.data import ArrowData
 
 FILE = Path(__file__).with_name("data.csv")
+ENCODING = "utf-8-sig"
 LABEL = "diagnosis"
 IGNORED = ["id"]  # every other column is an input, and must hold numbers
 
-FEATURES = [name for name in ArrowData.read_column_names(FILE) if name not in (LABEL, *IGNORED)]
+FEATURES = [name for name in ArrowData.read_column_names(FILE, encoding=ENCODING) if name not in (LABEL, *IGNORED)]
 FIFTHS = {Split.TRAIN: [0, 1, 2], Split.VALIDATION: [3], Split.TEST: [4]}
 
 
@@ -27,16 +28,18 @@ class MyTask(Task):
 
     def data(self, split: Split) -> Subset[Any]:
         """Return a split's rows, standardized by the training rows. The model is saved with that transform."""
-        raw = ArrowData(FILE, [FEATURES])
+        raw = ArrowData(FILE, [FEATURES], encoding=ENCODING)
         (train,) = raw.batch_of(torch.tensor(choose_rows(len(raw), Split.TRAIN)))
         mean, std = train.mean(0), train.std(0)
         std[std == 0] = 1
-        table = ArrowData(FILE, [FEATURES, LABEL], lambda x, y: ((x - mean) / std, y), classes=read_classes())
+        table = ArrowData(
+            FILE, [FEATURES, LABEL], lambda x, y: ((x - mean) / std, y), classes=read_classes(), encoding=ENCODING
+        )
         return Subset(table, choose_rows(len(table), split))
 
 
 def read_classes() -> list[Any]:
-    column = ArrowData(FILE, [LABEL])
+    column = ArrowData(FILE, [LABEL], encoding=ENCODING)
     (labels,) = column.batch_of(torch.arange(len(column)))
     return sorted(set(labels.tolist() if torch.is_tensor(labels) else labels))
 

@@ -29,7 +29,10 @@ from ripieno.orchestrator.tracking.failure_tags import make_failure_tags
 from ripieno.orchestrator.tracking.tracking_outcome import apply_report
 
 TRACKER_TIMEOUT_S = 60.0  # time allowed for logging the model and final metrics
-UNSCORED = "Task.data({split}) returns training samples. To score them all the same, set allow_overlap: true"
+UNSCORED = (
+    "Task.data({split}) returns training samples. Each call has the same seed, so draw random data with a generator "
+    "for each split. To score training samples, set allow_overlap: true"
+)
 
 _log = structlog.get_logger()
 

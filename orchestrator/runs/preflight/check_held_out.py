@@ -105,7 +105,12 @@ class _Check:
             if share >= WHOLE and not (split is Split.VALIDATION and _needs_validation(stage)):
                 self.unscored[stage.task] = sorted({*self.unscored.get(stage.task, ()), split.value})
             elif share:
-                yield _refuse(subject, share, "its training split", "Return other samples for each split")
+                yield _refuse(
+                    subject,
+                    share,
+                    "its training split",
+                    "Return other samples for each split, and draw random data with a generator for each",
+                )
             elif split is Split.VALIDATION or split not in self.unscored.get(stage.task, ()):
                 yield from self._check_ancestors(stage, context, subject, hashes, ancestral, parents)
         if key := _name_scored_training_samples(stage):

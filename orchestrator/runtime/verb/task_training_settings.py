@@ -57,7 +57,6 @@ def choose_training_settings(
         return
     loading: Mapping[str, Any] = {}
     with suppress(Exception, SystemExit):  # the dry run reports errors of the data
-        context.dataset(Split.TRAIN)  # under the seed of the run's splits
         loading = context.task._describe_loading(Split.TRAIN)
     loading = {key: value for key, value in loading.items() if key not in section.model_fields_set}
     values: Values = {(*keys, key): value for key, value in loading.items()}
@@ -75,7 +74,6 @@ def choose_evaluation_batch(spec: Spec, context: Context) -> Iterator[Violation]
     if is_open and isinstance(context.task, LightningTask) and behaviors.follows_lightning_settings(spec.behavior):
         size = None
         with suppress(Exception, SystemExit):  # the dry run reports errors of the data
-            context.whole_dataset(Split.VALIDATION)  # under the seed of the run's splits
             size = context.task._describe_loading(Split.VALIDATION).get("batch_size")
         if size:
             yield Violation((("evaluation_batch_size",),), "", fallback=min(size, PART_SAMPLES))

@@ -13,6 +13,7 @@ from torch import nn
 from ripieno._shared.run_logging import mute_logging
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 from ripieno.trainers import Task, Tensors, build_model, load_task
+from ripieno.trainers.model_execution_options import SplitOptions
 from ripieno.trainers.tasks.previous_stage_outputs import Previous
 from ripieno.trainers.weights.model_description import read_description
 from ripieno.trainers.weights.model_file import load_model
@@ -39,6 +40,8 @@ def load_trained_model(
     add_import_paths(*paths)
     with mute_logging():
         loaded, description = load_task(task), read_description(weights)
+        if description.splits:  # `Task.model` may read the training split
+            loaded._compute = replace(loaded._compute, splits=SplitOptions(seed=description.splits[0]))
         loaded._restore(description.labels, replace(description.interface, tokenizer={}, processor={}))
         model = load_model(build_model(loaded, arguments), weights).eval()
         if for_export:

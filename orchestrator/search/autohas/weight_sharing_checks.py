@@ -105,10 +105,12 @@ def _build_model(task: Task, arguments: Mapping[str, Any]) -> nn.Module | None:
     """Return None if there is no such model, which other checks report."""
     import torch
 
+    from ripieno.trainers.tasks.data_seeding import call_model
+
     for device in ("meta", "cpu"):
         try:
             with torch.device(device), torch.random.fork_rng([]), warnings.catch_warnings(action="ignore"):
-                model = task.model(**strip_freeze_patterns(arguments))
+                model = call_model(task, strip_freeze_patterns(arguments))
         except Exception:  # from the user's code
             continue
         return model if isinstance(model, torch.nn.Module) else None

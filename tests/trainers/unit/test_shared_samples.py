@@ -66,6 +66,15 @@ def test_independent_draws_from_few_values_are_no_overlap(values):
         assert measure(scored, trained) == 0
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_duplicates_in_splits_of_different_distributions_are_told_from_an_overlap(seed):
+    generator = torch.Generator().manual_seed(seed)
+    windows = torch.poisson(torch.linspace(0.3, 0.1, 3000), generator=generator).unfold(0, 15, 1)
+    assert measure(TensorDataset(windows[2115:]), TensorDataset(windows[:2100])) == 0
+    drawn = windows[torch.randperm(len(windows), generator=generator)[:800]]
+    assert measure(TensorDataset(drawn), TensorDataset(windows[:2100])) > 0.5
+
+
 def test_a_dataset_that_is_hashed_in_part_shows_its_overlap():
     data = TensorDataset(torch.arange(300_000))
     assert measure(Subset(data, range(175_000, 225_000)), Subset(data, range(200_000))) == pytest.approx(0.5, abs=0.15)

@@ -27,7 +27,7 @@ from ripieno.trainers.data.arrow.memory_mapped_file import MappedFile, map_data_
 from ripieno.trainers.errors import DataInvalid, LabelsMissing, suggest_name
 from ripieno.trainers.tabular_files.column_types import list_data_columns
 from ripieno.trainers.tabular_files.json_column import JSON
-from ripieno.trainers.tabular_files.path_resolution import Paths, resolve_data_files
+from ripieno.trainers.tabular_files.path_resolution import ENCODING, Paths, resolve_data_files
 
 CACHE = Path("~/.cache/ripieno/arrow")
 
@@ -66,6 +66,7 @@ class ArrowData(Dataset[Any]):
         inverse_transform: Takes the model's outputs, or a classifier's indices, to the last column's own units by
             tensor operations, e.g. `lambda y: y**3`. By default, Ripieno finds the inverse of an affine, logarithmic or
             square-root transform.
+        encoding: Encoding of CSV and JSON files, such as "cp1252" or "utf-16".
 
     Raises:
         DataInvalid: A file is missing, damaged or ambiguous, or a column is missing, has nulls or has incompatible
@@ -85,14 +86,16 @@ class ArrowData(Dataset[Any]):
         nulls: Nulls = "error",
         strings: Collection[str] = (),
         inverse_transform: Callable[[Tensor], Tensor] | None = None,
+        encoding: str = ENCODING,
     ) -> None:
-        self._arguments = (path, columns, transform, cache, clients, classes, nulls, strings, inverse_transform)
-        self._inverse_transform = inverse_transform
+        data_files = resolve_data_files(path, encoding)
+        self._arguments = (path, columns, transform, cache, clients, classes, nulls, strings)
+        self._inverse_transform, self._encoding = inverse_transform, data_files[0].encoding
         self._where, self._clients, self.transform = str(path), clients, transform
         self._classes, self._strings = list(classes), strings
         self._placeholder: Tensor | None = None  # stands in for the last column, which the files lack
         folder = Path(cache).expanduser()
-        self._sources = [map_data_file(file, folder, strings) for file in resolve_data_files(path)]
+        self._sources = [map_data_file(file, folder, strings) for file in data_files]
         known = self._sources[0].schema.names
         for name in strings:
             if name not in known:
@@ -103,6 +106,8 @@ class ArrowData(Dataset[Any]):
         names = [name for entry in self.columns for name in ([entry] if isinstance(entry, str) else entry)]
         if not names or (classes and not isinstance(self.columns[-1], str)):
             raise DataInvalid(self._where, "has no label column for `classes`" if names else "has no columns")
+        if not (inverse_transform is None or callable(inverse_transform)):
+            raise DataInvalid(self._where, f"`inverse_transform` is {inverse_transform!r}, but must be a function")
         if classes and inverse_transform:
             raise DataInvalid(self._where, "has both `classes` and `inverse_transform`; remove one of them")
         self._selection = Selection([*names, *([clients] if clients else [])], nulls, names[-1], list(classes))
@@ -118,12 +123,13 @@ class ArrowData(Dataset[Any]):
         ]
 
     @staticmethod
-    def read_column_names(path: Paths, cache: str | Path = CACHE) -> list[str]:
+    def read_column_names(path: Paths, cache: str | Path = CACHE, encoding: str = ENCODING) -> list[str]:
         """Return the names from which `columns` can choose, whatever the columns hold.
 
         Args:
             path: As for `ArrowData`. Only the first file is read.
             cache: As for `ArrowData`.
+            encoding: As for `ArrowData`.
 
         Returns:
             All columns except a pandas index, in the file's order.
@@ -131,7 +137,7 @@ class ArrowData(Dataset[Any]):
         Raises:
             DataInvalid: The file is missing, damaged or ambiguous.
         """
-        first = map_data_file(resolve_data_files(path)[0], Path(cache).expanduser(), ())
+        first = map_data_file(resolve_data_files(path, encoding)[0], Path(cache).expanduser(), ())
         return list(list_data_columns(first.schema))
 
     def _open_column(self, name: str, files: Sequence[MappedFile]) -> Column:
@@ -228,12 +234,13 @@ class ArrowData(Dataset[Any]):
             return columns
         return (*columns, self._placeholder.expand(len(row), *self._placeholder.shape[1:]).clone())
 
-    def with_files(self, path: Paths) -> ArrowData:
+    def with_files(self, path: Paths, encoding: str = ENCODING) -> ArrowData:
         """Read other files in the same way, for prediction. No row is dropped.
 
         Args:
             path: Files with the same columns. If the last one is absent or not filled with valid labels, a placeholder
                 takes its place, and `Task.predict` gets None as the targets.
+            encoding: Their encoding.
 
         Returns:
             The new dataset.
@@ -241,15 +248,17 @@ class ArrowData(Dataset[Any]):
         Raises:
             DataInvalid: As in the constructor.
         """
-        _, _, _, cache, _, classes, nulls, strings, inverse = self._arguments
+        _, _, _, cache, _, classes, nulls, strings = self._arguments
         fills = dict(nulls) if isinstance(nulls, Mapping) else {}
-        known = map_data_file(resolve_data_files(path)[0], Path(cache).expanduser()).schema.names
+        known = map_data_file(resolve_data_files(path, encoding)[0], Path(cache).expanduser()).schema.names
 
         def read(columns: Sequence[Any], classes: Sequence[Any]) -> ArrowData:
             used = [name for entry in columns for name in ([entry] if isinstance(entry, str) else entry)]
             filled = {name: value for name, value in fills.items() if name in used}
             texts = [name for name in strings if name in known]
-            return ArrowData(path, columns, self.transform, cache, "", classes, filled, texts, inverse)
+            return ArrowData(
+                path, columns, self.transform, cache, "", classes, filled, texts, self._inverse_transform, encoding
+            )
 
         if len(self.columns) == 1:
             return read(self.columns, classes)
@@ -314,7 +323,8 @@ class ArrowData(Dataset[Any]):
 
     def __reduce__(self) -> tuple[Any, ...]:
         state = {"_classes": self._classes, "_placeholder": self._placeholder}
-        return type(self), self._arguments, state  # another process maps the files itself
+        arguments = (*self._arguments, self._inverse_transform, self._encoding)
+        return type(self), arguments, state  # another process maps the files itself
 
 
 def _unbatch(batch: Any) -> Any:

@@ -31,6 +31,7 @@ from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.optimizing.task_optimizer import Configured, Length
 from ripieno.trainers.rng_seeding import seed_shared_rngs
+from ripieno.trainers.tasks.data_seeding import seed_data
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.default_prediction_columns import Targets, make_default_columns
 from ripieno.trainers.tasks.lightning import logged_metrics
@@ -88,7 +89,7 @@ class LightningTask(Task):
         self._require_supported(module)
         vars(module)["_ripieno_arguments"] = arguments
         if any(overrides(module, name) for name in ("prepare_data", "setup", "configure_model")):
-            with seed_shared_rngs(torch.initial_seed(), torch.device("cpu")):  # same random split as in `data`
+            with seed_shared_rngs(torch.initial_seed(), torch.device("cpu")):  # a stored run without a data seed
                 _ = self._datamodule
             with self._attach(module, Split.TRAIN):
                 module.prepare_data()
@@ -350,14 +351,15 @@ class LightningTask(Task):
     @cached_property
     def _datamodules(self) -> dict[Split, Any]:
         """The data module as each split needs it: `setup("test")` may replace attributes that `setup("fit")` set."""
-        datamodule = self.data_module()
-        datamodule.trainer = TrainerView(datamodule, Split.TRAIN, self.ignore)
-        datamodule.prepare_data()
-        datamodule.setup("fit")
-        fitted, rng_state = copy(datamodule), _get_rng_state()
-        datamodule.setup("test")
-        if _get_rng_state() != rng_state or "stage" not in list_used_names(datamodule, "setup"):
-            fitted = datamodule  # it may have split the data again, and two different splits overlap
+        with seed_data(self):
+            datamodule = self.data_module()
+            datamodule.trainer = TrainerView(datamodule, Split.TRAIN, self.ignore)
+            datamodule.prepare_data()
+            datamodule.setup("fit")
+            fitted, rng_state = copy(datamodule), _get_rng_state()
+            datamodule.setup("test")
+            if _get_rng_state() != rng_state or "stage" not in list_used_names(datamodule, "setup"):
+                fitted = datamodule  # it may have split the data again, and two different splits overlap
         return {Split.TRAIN: fitted, Split.VALIDATION: fitted, Split.TEST: datamodule}
 
     @cached_property
@@ -370,7 +372,8 @@ class LightningTask(Task):
         if split not in self._loaders:
             name, datamodule = LOADERS[split], self._datamodules[split]
             defined = overrides(datamodule, name) or name in vars(datamodule)
-            loader = getattr(datamodule, name)() if defined else None
+            with seed_data(self):
+                loader = getattr(datamodule, name)() if defined else None
             if isinstance(loader, list | tuple) and len(loader) == 1 and split is not Split.TRAIN:
                 (loader,) = loader
             if defined and not isinstance(loader, DataLoader):
