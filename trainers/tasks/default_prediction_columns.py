@@ -36,6 +36,7 @@ class Targets(NamedTuple):
         from_files: The samples come from `predict.files`.
         kind: What the model returns; see `find_output_kind`.
         inverse: The steps that take outputs or class indices to the targets' own units, if they differ.
+        has_quantiles: The outputs are quantiles, so integer targets are no classes.
     """
 
     classes: Sequence[Any] = ()
@@ -44,6 +45,7 @@ class Targets(NamedTuple):
     from_files: bool = False
     kind: str = ""
     inverse: Sequence[Any] = ()
+    has_quantiles: bool = False
 
     @classmethod
     def from_dataset(cls, dataset: object) -> Targets:
@@ -94,7 +96,7 @@ def make_default_columns(outputs: Any, targets: Any, known: Targets, *, classifi
         return {"prediction": outputs}
     targets = targets if isinstance(targets, Tensor) and targets.shape[:1] == outputs.shape[:1] else None
     if (example := known.placeholder if targets is None else targets) is not None:
-        classifies = example.dtype in INTEGER_DTYPES and example.dim() == 1
+        classifies = example.dtype in INTEGER_DTYPES and example.dim() == 1 and not known.has_quantiles
     if classifies and outputs.dim() == 2 and outputs.shape[1] > 1:
         if known.inverse:
             names = restore_targets(known.inverse, torch.arange(outputs.shape[1])).tolist()

@@ -318,7 +318,8 @@ class Task(ABC):
         classifies = type(self).loss is Task.loss and not self.quantiles
         with_logits = behaviors.adds_class_columns_for_logits(self._compute.behavior)
         make_columns = make_columns_with_logits if with_logits else make_default_columns
-        known = (self._predicted_targets or Targets())._replace(kind=find_output_kind(self, model, batch, outputs))
+        kind = find_output_kind(self, model, batch, outputs)
+        known = (self._predicted_targets or Targets())._replace(kind=kind, has_quantiles=bool(self.quantiles))
         return make_columns(outputs, targets, known, classifies=classifies)
 
     def load_files(self, files: Sequence[Path]) -> Dataset[Any] | None:
