@@ -29,7 +29,7 @@ class Words(Task):
         return nn.Sequential(nn.Embedding(words, width), nn.Flatten(), nn.Dropout(0.1), nn.Linear(4 * width, 2))
 
     def data(self, split):
-        words = torch.randint(50, (64, 4), generator=torch.Generator().manual_seed(0))
+        words = torch.randint(50, (64, 4), generator=torch.Generator().manual_seed(len(split)))
         return TensorDataset(words, words[:, 0] % 2)
 
 
