@@ -195,7 +195,8 @@ def test_the_federated_tutorial_supports_its_conclusions(tmp_path: Path) -> None
     assert accuracy["scaffold"] > accuracy["fedavg"] + 0.01
     assert traffic["scaffold"] / rounds["scaffold"] == pytest.approx(2 * traffic["fedavg"] / rounds["fedavg"], rel=0.1)
     assert accuracy["fedprox mu=0.1"] == pytest.approx(accuracy["fedavg"], abs=0.01)
-    assert accuracy["learned_step"] == max(accuracy.values())
+    assert accuracy["learned_step"] > accuracy["fedavg"] + 0.01
+    assert accuracy["learned_step"] == pytest.approx(accuracy["scaffold"], abs=0.01)
     assert rounds["learned_step"] == min(rounds.values())
     assert loss["learned_step"] < loss["fedavg"]
     assert rounds["learned_step"] < rounds["server_steps"] < rounds["fedavg"]

@@ -11,9 +11,9 @@ from ripieno import Split, Task
 from ripieno.data import ArrowData
 
 FILE = Path(__file__).with_name("data.csv")
-ENCODING = "utf-8-sig"
 LABEL = "diagnosis"
 IGNORED = ["id"]  # every other column is an input, and must hold numbers
+ENCODING = "utf-8-sig"
 
 FEATURES = [name for name in ArrowData.read_column_names(FILE, encoding=ENCODING) if name not in (LABEL, *IGNORED)]
 FIFTHS = {Split.TRAIN: [0, 1, 2], Split.VALIDATION: [3], Split.TEST: [4]}
