@@ -34,6 +34,8 @@ OTHER_RUNS = {
     "autohas": {"search": {**STEPS, **SEARCH, "workers": 2, "method": AUTOHAS}},
     "merge": {"merge": {"workers": 2, "parents": PARENTS, "method": ["ties", {"fisher": {"samples": 4}}]}},
 }
+PASSES = {("worker", standin.NAME), ("worker", "cpu")}
+"""Where a whole run calls its model. The saved file is checked on the CPU."""
 
 
 class Project:
@@ -72,7 +74,7 @@ def test_only_workers_build_and_run_the_model_and_a_replay_needs_their_device(tm
     project = Project(tmp_path, TRAIN)
     project.ripieno("run", "spec.yaml", "--name", "r")
     assert project.find("build") == {("worker", "-")}
-    assert project.find("pass") == {("worker", standin.NAME), ("worker", "cpu")}, "the file is checked on the CPU"
+    assert project.find("pass") == PASSES
     assert read_run(tmp_path / "runs" / "r").started.fingerprint["device"] == GPU
 
     assert project.replay("r")["weights_sha256"] == project.get_hash("r")
@@ -94,7 +96,7 @@ def test_the_check_reports_an_exception_of_the_task(tmp_path):
 def test_every_verb_runs_its_passes_on_workers_and_replays(name, tmp_path):
     project = Project(tmp_path, OTHER_RUNS[name])
     project.ripieno("run", "spec.yaml", "--name", "r")
-    assert {device for _, device in project.find("pass")} == {standin.NAME}
+    assert {device for _, device in project.find("pass")} == {standin.NAME, "cpu"}
     assert "ripieno" not in {process for process, _ in project.find("build")}
     assert project.replay("r")["weights_sha256"] == project.get_hash("r")
 
@@ -108,7 +110,7 @@ def test_a_resume_gives_the_same_weights_or_says_that_the_device_has_changed(exc
     shutil.copytree(tmp_path / "runs", tmp_path / "copy")
     assert "other_device" not in project.ripieno("resume", "killed")
     assert project.get_hash("killed") == project.get_hash("whole")
-    assert project.find("pass") == {("worker", standin.NAME)}
+    assert project.find("pass") == PASSES
     records = read_run(tmp_path / "runs" / "killed").journal.records()
     assert [one.fingerprint["device"] for one in records if isinstance(one, Resumed)] == [GPU]
 
