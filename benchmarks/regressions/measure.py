@@ -18,7 +18,7 @@ ROOT = Path(__file__).parents[2]
 RELEASE = "1050d042"
 PROGRAMS = ("balance", "train", "federate", "search")
 TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2")
-TURNS, SHORT_TURNS = 3, 5
+TURNS = 3
 
 
 def measure(*, quick: bool, part: str = "") -> Report:
@@ -26,7 +26,7 @@ def measure(*, quick: bool, part: str = "") -> Report:
     if part not in ("", "checks", *PROGRAMS):
         raise SystemExit(f"--part is {part}, but must be checks or one of {', '.join(PROGRAMS)}")
     programs = [*SHORT_RUNS] if part == "checks" else [part] if part else PROGRAMS
-    turns = 1 if quick else SHORT_TURNS if part == "checks" else TURNS
+    turns = 1 if quick else TURNS
     with TemporaryDirectory(prefix="release-") as folder:
         release = Path(folder)
         _unpack_release(release)

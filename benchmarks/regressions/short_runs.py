@@ -1,4 +1,8 @@
-"""Runs of a few steps on data of full size, whose time is the fixed cost of any run: `python short_runs.py NAME`."""
+"""Runs of a few steps on data of full size, whose time is the fixed cost of any run: `python short_runs.py NAME`.
+
+The start of Ray varies by more than the checks cost. So a spec is checked and then run in this process, and its CPU
+time counts. That includes the comparison of the splits twice.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +22,7 @@ from torch.utils.data import Dataset
 
 import ripieno
 from ripieno.data import ArrowData
+from ripieno.orchestrator.runs.preflight import check
 
 SIZES = {"train": 100_000, "validation": 1_000, "test": 1_000}
 STEPS = {"workers": 1, "max_steps": 2}
@@ -79,6 +84,8 @@ if __name__ == "__main__":
     for seed, (split, size) in enumerate(SIZES.items()):
         rows = np.random.default_rng(seed).random((size, 9)) + 1
         pd.DataFrame(rows, columns=[*"abcdefgh", "price"]).to_parquet(f"{split}.parquet")
-    start_s = time.perf_counter()
-    ripieno.run({**SPECS[sys.argv[1]], "tracking": {"enabled": False}})
-    Path("result.json").write_text(json.dumps({"seconds": time.perf_counter() - start_s, "package": ripieno.__file__}))
+    spec = {**SPECS[sys.argv[1]], "tracking": {"enabled": False}}
+    start_s = time.process_time()
+    check(spec)
+    ripieno.run(spec, debug=True)
+    Path("result.json").write_text(json.dumps({"seconds": time.process_time() - start_s, "package": ripieno.__file__}))
