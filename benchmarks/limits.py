@@ -141,8 +141,8 @@ REGRESSION_BOUNDS = (
     *(Check("regressions", f"The program `{program}`: time over the previous release's",
             select("ratio", program=program), "≤", 1.2)
       for program in ("balance", "train", "federate", "search")),
-    Check("regressions", "The checks of a result: time added to a run of a minute, %",
-          select("added to a minute, %"), "≤", 2),
+    Check("result_checks", "The checks of a result: time added to a run of a minute, %",
+          select("of a minute, %: to"), "≤", 2),
     *(Check("step_overhead", f"A step with the {system}: {text}, above DDP's",
             subtract(column, "system", system, "DDP"), "≤", limit)
       for system, column, text, limit in EXTRA_WORK),

@@ -233,10 +233,9 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "regressions", "regressions",
         {"Program": "program", "This code, s": with_range("now, s"), "Previous release, s": with_range("release, s")},
     ),
-    "regressions_checks": Table(
-        "regressions --part checks", "regressions_checks",
-        {"Short run": "program", "Previous release, s": "release, s",
-         "Added to a minute, %": with_range("added to a minute, %")},
+    "result_checks": Table(
+        "result_checks", "result_checks",
+        {"Run": "run", "The checks, % of a minute": with_range("of a minute, %")},
     ),
     "quorum_processes": Table(
         "backup_workers --part processes", "backup_workers_processes",

@@ -12,7 +12,6 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from benchmarks.harness import Report, describe_range
-from benchmarks.regressions.short_runs import SPECS as SHORT_RUNS
 
 ROOT = Path(__file__).parents[2]
 RELEASE = "1050d042"
@@ -22,10 +21,9 @@ TURNS = 3
 
 
 def measure(*, quick: bool, part: str = "") -> Report:
-    """Run every program, the one named `part`, or with "checks" the short runs. `quick` takes one turn."""
-    if part not in ("", "checks", *PROGRAMS):
-        raise SystemExit(f"--part is {part}, but must be checks or one of {', '.join(PROGRAMS)}")
-    programs = [*SHORT_RUNS] if part == "checks" else [part] if part else PROGRAMS
+    """Run every program, or the one named `part`. `quick` takes one turn."""
+    if part not in ("", *PROGRAMS):
+        raise SystemExit(f"--part is {part}, but must be one of {', '.join(PROGRAMS)}")
     turns = 1 if quick else TURNS
     with TemporaryDirectory(prefix="release-") as folder:
         release = Path(folder)
@@ -33,7 +31,7 @@ def measure(*, quick: bool, part: str = "") -> Report:
         for source in (release, ROOT):  # neither side should compile while it is timed
             packages = ("ripieno", "cluster", "orchestrator", "protos", "trainers")
             subprocess.run([sys.executable, "-m", "compileall", "-qq", *packages], cwd=source, check=False)
-        rows = [_compare(program, release, turns) for program in programs]
+        rows = [_compare(program, release, turns) for program in PROGRAMS if part in ("", program)]
     return Report("regressions", {"quick": quick, "release": RELEASE, "turns": turns}, rows)
 
 
@@ -49,16 +47,12 @@ def _compare(program: str, release: Path, turns: int) -> dict[str, Any]:
     for turn in range(turns):
         for source in reversed(times_s) if turn % 2 else times_s:
             times_s[source].append(_time_program(program, source))
-    pairs = [*zip(times_s[ROOT], times_s[release], strict=True)]
-    if program in SHORT_RUNS:  # the checks cost the same in a longer run, whose noise would hide them
-        change = describe_range("added to a minute, %", [100 * (now - before) / 60 for now, before in pairs])
-    else:
-        change = describe_range("ratio", [now / before for now, before in pairs])
+    ratios = [now / before for now, before in zip(times_s[ROOT], times_s[release], strict=True)]
     return {
         "program": program,
         **describe_range("now, s", times_s[ROOT]),
         **describe_range("release, s", times_s[release]),
-        **change,
+        **describe_range("ratio", ratios),
     }
 
 
@@ -66,8 +60,7 @@ def _time_program(program: str, source: Path) -> float:
     environment = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"}
     environment |= {"PYTHONPATH": str(source), "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
     with TemporaryDirectory() as folder:
-        name = "short_runs.py" if program in SHORT_RUNS else "programs.py"
-        script = shutil.copy(Path(__file__).with_name(name), folder)
+        script = shutil.copy(Path(__file__).with_name("programs.py"), folder)
         command = [sys.executable, *(TORCHRUN if program == "balance" else ()), script, program]
         done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
         if done.returncode:

@@ -1,17 +1,9 @@
-"""Runs of a few steps on data of full size, whose time is the fixed cost of any run: `python short_runs.py NAME`.
-
-The start of Ray varies by more than the checks cost. So a spec is checked and then run in this process, and its CPU
-time counts. That includes the comparison of the splits twice.
-"""
+"""Runs of a few steps on 100,000 samples."""
 
 from __future__ import annotations
 
 import io
-import json
-import sys
-import time
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -22,23 +14,22 @@ from torch.utils.data import Dataset
 
 import ripieno
 from ripieno.data import ArrowData
-from ripieno.orchestrator.runs.preflight import check
 
 SIZES = {"train": 100_000, "validation": 1_000, "test": 1_000}
 STEPS = {"workers": 1, "max_steps": 2}
 SEARCH = {"workers": 1, "method": "grid", "epochs": 0.002, "space": {"optimizer.lr": {"choice": [0.01, 0.02]}}}
 SPECS: Mapping[str, Mapping[str, Any]] = {
     "train, decoded samples, 12M parameters": {
-        "task": "short_runs:Decoded",
+        "task": f"{__name__}:Decoded",
         "train": STEPS | {"model": {"width": 3000}},
     },
-    "train, table with transformed targets": {"task": "short_runs:Prices", "train": STEPS},
+    "train, table with transformed targets": {"task": f"{__name__}:Prices", "train": STEPS},
     "federate, with a proxy set": {
-        "task": "short_runs:Decoded",
+        "task": f"{__name__}:Decoded",
         "federate": {"workers": 1, "clients": 1000, "clients_per_round": 2, "rounds": 1, "partition": "iid"},
     },
     "search, then merge": {
-        "task": "short_runs:Decoded",
+        "task": f"{__name__}:Decoded",
         "search": SEARCH | {"trials": 2, "keep": 2},
         "then": [{"merge": {"workers": 1, "method": "uniform"}}],
     },
@@ -80,12 +71,8 @@ class Prices(ripieno.Task):
         return nn.functional.mse_loss(model(batch[0]), batch[1])
 
 
-if __name__ == "__main__":
+def write_tables() -> None:
+    """Write the files of `Prices` to the working directory."""
     for seed, (split, size) in enumerate(SIZES.items()):
         rows = np.random.default_rng(seed).random((size, 9)) + 1
         pd.DataFrame(rows, columns=[*"abcdefgh", "price"]).to_parquet(f"{split}.parquet")
-    spec = {**SPECS[sys.argv[1]], "tracking": {"enabled": False}}
-    start_s = time.process_time()
-    check(spec)
-    ripieno.run(spec, debug=True)
-    Path("result.json").write_text(json.dumps({"seconds": time.process_time() - start_s, "package": ripieno.__file__}))

@@ -1,0 +1,1 @@
+"""The cost of the checks that stand before a result."""
