@@ -182,7 +182,7 @@ class RebatchOptions(Struct, frozen=True, kw_only=True):
 
 
 class SplitOptions(Struct, frozen=True, kw_only=True):
-    """How a run makes its splits from `Task.data`.
+    """Options for making a run's splits from `Task.data`.
 
     Attributes:
         seed: Seeds `Task.data` and the choice of the proxy set. None stands for the run's seed.

@@ -1,4 +1,4 @@
-"""How the data of a stored run are read. Its code is kept as it was, so it cannot pass the arguments that exist now."""
+"""Reading of a stored run's data. Its code is kept as it was, so it cannot pass the arguments that exist now."""
 
 from __future__ import annotations
 

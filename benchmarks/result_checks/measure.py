@@ -19,7 +19,12 @@ import torch
 
 from benchmarks.harness import Report, describe_range
 from benchmarks.result_checks.short_runs import SPECS, write_tables
-from tests.support.model_routes import run
+from ripieno.orchestrator.runs.lifecycle.multi_stage_run import run_chain
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.spec import Spec
+from tests.support.digits_runs import open_inline_pool
 
 CHECKS = {
     "ripieno.orchestrator.runs.preflight.check_held_out.inherit_splits": "splits, s",
@@ -65,5 +70,12 @@ def _time_checks(spec: Mapping[str, Any]) -> dict[str, float]:
         write_tables()
         for path, column in CHECKS.items():
             patches.enter_context(patch(path, add_timer(resolve_name(path), column)))
-        run(**spec)
+        checked = check({**spec, "tracking": {"enabled": False}})
+        outcome = run_chain(checked, do=_run_stage) if checked.then else _run_stage(checked)
+    if outcome.outcome != "done":
+        raise SystemExit(f"the run failed: {outcome.reason}")
     return times_s
+
+
+def _run_stage(spec: Spec, run: str | None = None, parent: str = "") -> Outcome:
+    return start(spec, open_pool=open_inline_pool, name=run, parent=parent)

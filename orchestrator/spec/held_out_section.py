@@ -1,4 +1,4 @@
-"""What the preflight checks have found out about a run's splits. The run's spec stores it; users never write it."""
+"""The preflight checks' findings about a run's splits. The run's spec stores them; users never write them."""
 
 from __future__ import annotations
 

@@ -355,7 +355,7 @@ class Spec(OneVerb):
 
     @property
     def splits(self) -> SplitOptions:
-        """How the run makes its splits from `Task.data`. A prediction gets all of their samples."""
+        """The options for making the splits from `Task.data`. A prediction gets all of their samples."""
         if not behaviors.keeps_samples_held_out(self.behavior):
             return SplitOptions(seed=self.data_seed)
         found = self.held_out

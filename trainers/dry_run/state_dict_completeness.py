@@ -35,7 +35,7 @@ MAX_MODEL_BYTES = 1_200_000_000
 """Largest model of which the dry run keeps two at a time."""
 
 TRAINING_COPIES = 3
-"""Of the trainable parameters, besides the model's own: the weights, the gradient, and the gradient as a flat value."""
+"""Further copies of the trainable parameters: the weights, the gradient, and the gradient as a flat value."""
 
 
 class ModelPair(NamedTuple):
