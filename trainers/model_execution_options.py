@@ -12,6 +12,9 @@ Precision: TypeAlias = Literal["float32", "bfloat16", "float16"]
 
 _PATTERNS = "as name patterns such as `*.weight`. Default: all trainable parameters with 2 or more dimensions"
 
+CONFIGURED = "configure_optimizers"
+"""As the name of an optimizer or a scheduler: the one that the task configures itself."""
+
 
 class LoaderOptions(Struct, frozen=True, kw_only=True):
     """Parallel data loading. Samples, their order and random transforms do not depend on these options."""

@@ -28,7 +28,7 @@ from ripieno.orchestrator.spec import Optimizer, Quorum, Search, Spec
 from ripieno.orchestrator.spec.shared_sections import EveryRounds, Tracking
 from ripieno.orchestrator.spec.specs_for_simulation import replace_train_options, strip_metric_options
 from ripieno.orchestrator.spec.train_section import Schedule, Train
-from ripieno.trainers.models.reserved_kwarg_names import CONFIGURED
+from ripieno.trainers.model_execution_options import CONFIGURED
 from ripieno.trainers.training.lr_range_test_curve import Point, RangeCurve
 
 LOW, HIGH, STEPS = 1e-6, 10.0, 100

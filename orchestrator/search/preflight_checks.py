@@ -41,7 +41,8 @@ from ripieno.orchestrator.search.trial_settings_and_results import get_trial_def
 from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys
-from ripieno.trainers.models.reserved_kwarg_names import CONFIGURED, strip_freeze_patterns
+from ripieno.trainers.model_execution_options import CONFIGURED
+from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:

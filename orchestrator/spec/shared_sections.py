@@ -22,7 +22,8 @@ from pydantic_core import CoreSchema, PydanticKnownError
 
 from ripieno.orchestrator.engine.spaces.trial_score import Mode, infer_direction
 from ripieno.orchestrator.engine.storage.run_folder import RUN_NAME_PATTERN
-from ripieno.trainers.models.reserved_kwarg_names import CONFIGURED, FROZEN
+from ripieno.trainers.model_execution_options import CONFIGURED
+from ripieno.trainers.models.reserved_kwarg_names import FROZEN
 
 
 class Section(BaseModel):

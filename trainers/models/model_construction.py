@@ -25,8 +25,8 @@ from ripieno.trainers.models.reserved_kwarg_names import (
     strip_freeze_patterns,
 )
 from ripieno.trainers.models.supernet_module import Supernet
-from ripieno.trainers.optimizing.task_optimizer import Length
 from ripieno.trainers.stored_run_reading import read_as
+from ripieno.trainers.tasks.configured_optimizer import Length
 from ripieno.trainers.tasks.data_seeding import call_model
 from ripieno.trainers.tasks.output_kinds import OUTPUT_KINDS
 from ripieno.trainers.tasks.task_base_class import Task

@@ -24,10 +24,7 @@ architectures as pairs of changed arguments and removed names."""
 FROZEN = "frozen.parameters"
 """Glob patterns of the parameters to freeze."""
 
-CONFIGURED = "configure_optimizers"
-"""As the name of an optimizer or a scheduler: the one that the task configures itself."""
-
-UNCONFIGURED = f"not in {CONFIGURED}"
+UNCONFIGURED = "not in configure_optimizers"
 """As a pattern to freeze: the parameters that the task's own optimizer leaves out."""
 
 

@@ -13,7 +13,7 @@ from torch import nn
 
 from ripieno._shared.pass_sizes import TRAINING
 from ripieno._shared.run_logging import mute_logging
-from ripieno.trainers.models.reserved_kwarg_names import CONFIGURED
+from ripieno.trainers.model_execution_options import CONFIGURED
 from ripieno.trainers.operations.operation_interface import Json, Outputs, ResultSchema
 from ripieno.trainers.optimizing.optimizer_construction import make_optimizer
 from ripieno.trainers.tasks.dataset_splits import Split

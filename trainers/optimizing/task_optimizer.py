@@ -5,15 +5,13 @@ from __future__ import annotations
 import glob
 import inspect
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn, optim
 
 from ripieno.trainers.errors import OptimizerInvalid
-from ripieno.trainers.models.reserved_kwarg_names import CONFIGURED
+from ripieno.trainers.model_execution_options import CONFIGURED
 from ripieno.trainers.optimizing.optimizer_construction import (
     GROUPS,
     MATCH,
@@ -24,54 +22,13 @@ from ripieno.trainers.optimizing.optimizer_construction import (
     resolve_class,
     resolve_group_options,
 )
+from ripieno.trainers.tasks.configured_optimizer import Configured, Length, get_base_lr
 
 if TYPE_CHECKING:
     from ripieno.trainers.tasks.task_base_class import Task
 
 SCHEDULER_KEYS = frozenset(("initial_lr", "max_lr", "min_lr", "max_momentum", "base_momentum"))
 """The keys that torch's schedulers add to a parameter group."""
-
-
-@dataclass(frozen=True, slots=True)
-class Length:
-    """A training's planned optimizer steps and its limits. The defaults stand for a length that is not known."""
-
-    steps: int = 100_000
-    epochs: int = 100
-    max_steps: int | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class Configured:
-    """A task's optimizer, and the scheduler that steps at every `frequency`-th `interval`, on the metric `monitor`.
-
-    The scheduler's steps need the context that `attach` returns.
-    """
-
-    optimizer: optim.Optimizer
-    scheduler: Any = None
-    interval: Literal["step", "epoch"] = "epoch"
-    frequency: int = 1
-    monitor: str | None = None
-    attach: Callable[[], AbstractContextManager[None]] = nullcontext
-
-    @property
-    def main_group(self) -> dict[str, Any]:
-        """The largest parameter group that learns. Its options are those that a spec or a search sets."""
-        return max(
-            self.optimizer.param_groups,
-            key=lambda group: (get_base_lr(group) > 0, sum(p.numel() for p in group["params"] if p.requires_grad)),
-        )
-
-    def list_omitted(self, model: nn.Module) -> list[nn.Parameter]:
-        """Return the model's trainable parameters that the optimizer does not have."""
-        optimized = {id(p) for group in self.optimizer.param_groups for p in group["params"]}
-        return [p for p in model.parameters() if p.requires_grad and id(p) not in optimized]
-
-
-def get_base_lr(group: Mapping[str, Any]) -> float:
-    """Return a group's learning rate before any scheduler acts, or the peak of a cyclic one."""
-    return float(group.get("max_lr") or group.get("initial_lr") or group.get("lr") or 0.0)
 
 
 def resolve_optimizer(task: Task, model: nn.Module, settings: Mapping[str, Any]) -> Mapping[str, Any]:

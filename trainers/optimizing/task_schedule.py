@@ -10,9 +10,9 @@ import msgspec
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from ripieno.trainers.errors import ScheduleInvalid
-from ripieno.trainers.models.reserved_kwarg_names import CONFIGURED
+from ripieno.trainers.model_execution_options import CONFIGURED
 from ripieno.trainers.optimizing.lr_schedules import PAST_END_MESSAGE, SCHEDULED
-from ripieno.trainers.optimizing.task_optimizer import Configured, Length, get_base_lr
+from ripieno.trainers.tasks.configured_optimizer import Configured, Length, get_base_lr
 
 
 class TaskScheduleSettings(msgspec.Struct, frozen=True):

@@ -36,7 +36,7 @@ from ripieno.trainers.tasks.model_outputs import get_class_scores
 from ripieno.trainers.tasks.output_kinds import find_output_kind
 
 if TYPE_CHECKING:
-    from ripieno.trainers.optimizing.task_optimizer import Configured, Length
+    from ripieno.trainers.tasks.configured_optimizer import Configured, Length
     from ripieno.trainers.tasks.previous_stage_outputs import Previous
 
 

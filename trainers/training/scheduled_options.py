@@ -8,12 +8,13 @@ from functools import partial
 from typing import Any
 
 from ripieno.trainers.data.batch_collation import CPU
+from ripieno.trainers.model_execution_options import CONFIGURED
 from ripieno.trainers.models.model_construction import build_model
-from ripieno.trainers.models.reserved_kwarg_names import CONFIGURED, COVERING
+from ripieno.trainers.models.reserved_kwarg_names import COVERING
 from ripieno.trainers.optimizing.lr_schedules import Scheduled
-from ripieno.trainers.optimizing.task_optimizer import Configured, Length
 from ripieno.trainers.optimizing.task_schedule import TaskSchedule
 from ripieno.trainers.rng_seeding import seed_rngs
+from ripieno.trainers.tasks.configured_optimizer import Configured, Length
 from ripieno.trainers.training.worker_context import Context, SingleItemCache
 
 

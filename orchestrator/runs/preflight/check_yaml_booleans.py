@@ -22,7 +22,7 @@ from ripieno.orchestrator.spec.train_section import Schedule
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, format_value, reject
 from ripieno.trainers import Task
 from ripieno.trainers.errors import TrainersError
-from ripieno.trainers.models.reserved_kwarg_names import CONFIGURED
+from ripieno.trainers.model_execution_options import CONFIGURED
 from ripieno.trainers.optimizing.lr_schedules import NESTED_OPTION, resolve_scheduler
 from ripieno.trainers.optimizing.optimizer_construction import resolve_class
 from ripieno.trainers.tasks.lightning import LightningTask

@@ -17,7 +17,7 @@ from ripieno.orchestrator.engine.worker_pools.latency_models import MIN_UNIFORM,
 from ripieno.orchestrator.runs.simulation.noisy_quadratic_model import Curve
 from ripieno.orchestrator.runs.simulation.virtual_lease import REPLICA, Store
 from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
-from ripieno.trainers.models.reserved_kwarg_names import CONFIGURED
+from ripieno.trainers.model_execution_options import CONFIGURED
 from ripieno.trainers.optimizing.lr_schedules import Schedule
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 

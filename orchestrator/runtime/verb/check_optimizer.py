@@ -9,7 +9,7 @@ from ripieno.orchestrator.runtime.strategy.learning_rate_scaling import resolve_
 from ripieno.orchestrator.spec.shared_sections import Optimizer
 from ripieno.orchestrator.spec.train_section import Schedule
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys
-from ripieno.trainers.models.reserved_kwarg_names import CONFIGURED
+from ripieno.trainers.model_execution_options import CONFIGURED
 
 
 def check_optimizer_section(section_keys: Keys, optimizer: Optimizer) -> Iterator[Violation]:

@@ -25,10 +25,12 @@ from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_
 from ripieno.trainers import Context, Split
 from ripieno.trainers.dry_run import describe_user_error
 from ripieno.trainers.errors import OptimizerInvalid, ScheduleInvalid
-from ripieno.trainers.models.reserved_kwarg_names import CONFIGURED, FROZEN, UNCONFIGURED
+from ripieno.trainers.model_execution_options import CONFIGURED
+from ripieno.trainers.models.reserved_kwarg_names import FROZEN, UNCONFIGURED
 from ripieno.trainers.optimizing.lr_schedules import MAX_CHECKED_STEPS
-from ripieno.trainers.optimizing.task_optimizer import Configured, Length, describe_optimizer, resolve_optimizer
+from ripieno.trainers.optimizing.task_optimizer import describe_optimizer, resolve_optimizer
 from ripieno.trainers.optimizing.task_schedule import TaskSchedule
+from ripieno.trainers.tasks.configured_optimizer import Configured, Length
 from ripieno.trainers.tasks.lightning import LightningTask
 
 SCHEDULE, PLATEAU = "learning_rate_schedule", "learning_rate_plateau"

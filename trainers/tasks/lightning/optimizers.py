@@ -17,9 +17,9 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from ripieno.trainers.errors import OptimizerInvalid
-from ripieno.trainers.models.reserved_kwarg_names import CONFIGURED
-from ripieno.trainers.optimizing.task_optimizer import Configured, Length
+from ripieno.trainers.model_execution_options import CONFIGURED
 from ripieno.trainers.rng_seeding import seed_rngs
+from ripieno.trainers.tasks.configured_optimizer import Configured, Length
 from ripieno.trainers.tasks.lightning.hooks import PROGRESS, TrainerView
 from ripieno.trainers.tasks.lightning.logged_metrics import SPLIT_PREFIX
 

@@ -29,8 +29,8 @@ from torch.utils.data import (
 
 from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
-from ripieno.trainers.optimizing.task_optimizer import Configured, Length
 from ripieno.trainers.rng_seeding import seed_shared_rngs
+from ripieno.trainers.tasks.configured_optimizer import Configured, Length
 from ripieno.trainers.tasks.data_seeding import seed_data
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.default_prediction_columns import Targets, make_default_columns
