@@ -10,7 +10,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
 from typing import Any
-from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
@@ -162,8 +161,10 @@ def _find_best_outputs(
 
     def evaluate(made_up: Tensor) -> tuple[Tensor, Tensor]:
         leaf = made_up.to(outputs).reshape(outputs.shape).requires_grad_()
-        with torch.enable_grad(), patch.object(module, "forward", lambda *_, **__: leaf.clone()):
-            loss = _compute_loss(task, module, load())
+        stand_in: Any = copy(module)
+        stand_in.forward = lambda *_, **__: leaf.clone()
+        with torch.enable_grad():
+            loss = _compute_loss(task, stand_in, load())
             return loss.detach(), torch.autograd.grad(loss, leaf)[0].flatten().cpu()
 
     try:

@@ -120,6 +120,9 @@ class FlowerTask(Task):
 
         Returns:
             The client's `num_examples`, and its metrics with the loss.
+
+        Raises:
+            ClientResultInvalid: It has changed `Context.state`, which only `fit` may do.
         """
         client, node = self._enter_node()
         config = self._build_config("evaluate_config", get_client_place().model.get("evaluate_config"), client.round)
