@@ -263,6 +263,10 @@ class ClientTooSmall(TrainersError):
         return f"client {self.client} cannot take part: {self.problem}"
 
 
+class ClientStateLost(TrainersError, ValueError):
+    """A client's evaluation has changed its state, which only its training may do."""
+
+
 class ClientResultInvalid(TrainersError):
     """A client's own training or evaluation returned something unusable, which `returned` describes."""
 

@@ -206,3 +206,8 @@ def test_sites_give_flowers_weights_although_their_server_is_killed(describe, ra
         resume_to_the_end(stage, sites, stack)
     require_same_weights(RUN, stage.state, run_flower(5, range(3), 3)[0])
     assert secure or load_outcome(stage.state / RUN).metrics["clients_visits"] == 5
+
+
+def test_a_change_of_the_state_in_evaluate_fails_the_run(describe):
+    outcome = start(check(describe(fault="state")), open_pool=open_inline_pool)
+    assert (outcome.outcome, "Context.state" in outcome.reason) == ("failed", True)

@@ -10,6 +10,7 @@ from statistics import median
 from msgspec import Struct
 
 from ripieno.orchestrator.engine.core.messages import OPTIONAL, Cause, Counts, Json, Place, Ref, WorkResult
+from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.federate.strategy.settings_and_metrics import (
     MAX_NAMES,
     METRIC,
@@ -18,6 +19,7 @@ from ripieno.orchestrator.federate.strategy.settings_and_metrics import (
 )
 from ripieno.orchestrator.runtime.strategy.model_evaluation import SAMPLES, WEIGHT
 from ripieno.orchestrator.runtime.strategy.worker_operation_request import WorkRequest
+from ripieno.trainers.errors import ClientStateLost
 
 EVALUATE_CLIENT = "evaluate_client"
 
@@ -70,6 +72,8 @@ class ClientEvaluation(Struct, rename={"in_flight": "out"}):
         del self.in_flight[client]
         if (failure := completed.result.failure) is None:
             self.answers[client] = dict(completed.result.metrics)
+        elif ClientStateLost.__name__ in failure.message and completed.work.params.get("simulated"):
+            raise RunFailed(failure.message)
         elif "KindUnknown" in failure.message:
             self.failures[client] = (
                 "the site's Ripieno version has no federated evaluation; upgrade Ripieno on that site"

@@ -84,6 +84,8 @@ class Client(NumPyClient):
 
     def evaluate(self, parameters, config):
         self.set_parameters(parameters)
+        if self.node.run_config["fault"] == "state":
+            self.node.state["evaluated"] = MetricRecord({"times": 1})
         return evaluate(self.net, self.node, config)
 
 

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
-from ripieno.trainers.errors import ClientResultInvalid, FlowerAppInvalid
+from ripieno.trainers.errors import ClientStateLost, FlowerAppInvalid
 from ripieno.trainers.tasks.client_place import get_client_place
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.federated_client import FederatedClient, get_federated_client
@@ -122,16 +122,16 @@ class FlowerTask(Task):
             The client's `num_examples`, and its metrics with the loss.
 
         Raises:
-            ClientResultInvalid: It has changed `Context.state`, which only `fit` may do.
+            ValueError: It has changed `Context.state`, which only `fit` may do.
         """
         client, node = self._enter_node()
         config = self._build_config("evaluate_config", get_client_place().model.get("evaluate_config"), client.round)
         result = node.evaluate(read_arrays(model), config, client.round)
         state = node.export_state()
         if state is not None and not torch.equal(state, client.previous_state.get(STATE, state[:0]).cpu()):
-            raise ClientResultInvalid(
-                "a Context.state that evaluate has changed, but `federate` keeps only the changes of fit. Change the "
-                "state there, or run the project with its own server by `ripieno run FOLDER`"
+            raise ClientStateLost(
+                "the Flower app changes Context.state in evaluate, but `federate` keeps only the changes of fit. "
+                "Change the state there, or run the project with its own server by `ripieno run FOLDER`"
             )
         return result
 
