@@ -19,7 +19,6 @@ from ripieno.orchestrator.federate.strategy.settings_and_metrics import (
 )
 from ripieno.orchestrator.runtime.strategy.model_evaluation import SAMPLES, WEIGHT
 from ripieno.orchestrator.runtime.strategy.worker_operation_request import WorkRequest
-from ripieno.trainers.errors import ClientStateLost
 
 EVALUATE_CLIENT = "evaluate_client"
 
@@ -72,7 +71,7 @@ class ClientEvaluation(Struct, rename={"in_flight": "out"}):
         del self.in_flight[client]
         if (failure := completed.result.failure) is None:
             self.answers[client] = dict(completed.result.metrics)
-        elif ClientStateLost.__name__ in failure.message and completed.work.params.get("simulated"):
+        elif "ClientStateLost" in failure.message and completed.work.params.get("simulated"):
             raise RunFailed(failure.message)
         elif "KindUnknown" in failure.message:
             self.failures[client] = (
