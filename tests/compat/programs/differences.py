@@ -65,6 +65,16 @@ CORRECTIONS = (
         r"the loss is not checked|or not True|assert \(\{5\} == \{5\}",
         "`rebatch` moved the samples of an unchecked loss, which changed the gradient of one with class weights.",
     ),
+    Difference(
+        "(?i)supernet|autohas",
+        "'ripieno.above_chance': 'false'|the choice is arbitrary",
+        "An AutoHAS search whose scores were no better than chance delivered its choice as a success.",
+    ),
+    Difference(
+        "",
+        "so they would overrate the model",
+        "A model was scored or ranked on samples that it had been trained on.",
+    ),
 )
 """Each with the wrong result that it corrects."""
 
