@@ -126,7 +126,7 @@ def test_runs_leave_a_node_on_which_cuda_stops_starting(tmp_path, monkeypatch, k
             team.add_node(name, gpus, **breakable_gpus.make_environment(tmp_path / name))
         eventually(lambda: team.list_states() == {"n0": "ready", "n1": "ready"})
         breakable_gpus.break_gpus(tmp_path / "n0")
-        names = [f"probed-{kind}-{number}" for number in range(1 if kind == "task" else 3)]
+        names = [f"probed-{kind}-{number}" for number in range(8 if kind == "task" else 3)]
         for name in names:
             if kind == "task":
                 team.submit(
@@ -135,9 +135,13 @@ def test_runs_leave_a_node_on_which_cuda_stops_starting(tmp_path, monkeypatch, k
                     train={"workers": 1, "batch_size": 1000, "epochs": 1},
                     environment=OWN_FORK_SERVER,
                 )
+                team.finish(name)
+                if team.list_states()["n0"] == "cordoned":  # Ray chooses the node, so a run may never meet n0
+                    break
             else:
                 team.submit(name, "[ ! -e $BREAKABLE_GPUS/broken ]", gpu=0.5)
-        team.finish(*names)
+        if kind == "commands":
+            team.finish(*names)
         assert team.list_states() == {"n0": "cordoned", "n1": "ready"}
         eventually(lambda: "finds no GPU" in load_nodes(Queue(tmp_path / "runs"))["n0"].health.check_failure)
 
