@@ -71,6 +71,11 @@ CORRECTIONS = (
         "An AutoHAS search whose scores were no better than chance delivered its choice as a success.",
     ),
     Difference(
+        "test_overlap_between_server_and_client_samples",
+        "too many values to unpack",
+        "Only the proxy set was compared with the training split, so a test split that overlaps it was scored.",
+    ),
+    Difference(
         "",
         "so they would overrate the model",
         "A model was scored or ranked on samples that it had been trained on.",
