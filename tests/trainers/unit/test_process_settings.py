@@ -39,6 +39,7 @@ EXAMPLES = [
     errors.OrderInvalid("int64 [9] for 10 samples"),
     errors.ClientTooSmall("7", "it has no training samples"),
     errors.ClientResultInvalid("0 examples"),
+    errors.ClientStateLost("the Flower app changes Context.state in evaluate"),
     errors.ClientCannotEvaluate(),
     errors.FlowerAppInvalid("run_config", "is 3, but must be a mapping"),
     errors.AccountantMissing(),
