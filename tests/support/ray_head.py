@@ -11,7 +11,7 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -26,6 +26,7 @@ from tests.support.ray_environment import make_ray_home
 ROOT = Path(__file__).parents[2]
 RAY = str(Path(sys.executable).parent / "ray")
 PATIENCE_S = 120.0
+ATTEMPTS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,9 +38,29 @@ class Head:
     folder: Path
 
 
+class HeadEnded(Exception):
+    """The head has exited while it started."""
+
+
 @contextmanager
 def ray_head(cpus: int = 4, **environment: str) -> Iterator[Head]:
-    """Yield a head in its own process group, and kill it afterwards. Its jobs inherit `environment`."""
+    """Yield a head that takes jobs, and kill it afterwards. Its jobs inherit `environment`.
+
+    On a busy machine, a raylet may give up on its agents, so the head is started several times.
+    """
+    with ExitStack() as stack:
+        for left in reversed(range(ATTEMPTS)):
+            try:
+                head = stack.enter_context(_start_head(cpus, environment))
+                break
+            except HeadEnded:
+                if not left:
+                    raise
+        yield head
+
+
+@contextmanager
+def _start_head(cpus: int, environment: Mapping[str, str]) -> Iterator[Head]:
     with TemporaryDirectory(dir="/tmp", prefix="ray-") as folder:  # a short path, since it holds sockets
         token = Path(folder) / "token"
         token.write_text(secrets.token_hex(32))
@@ -60,36 +81,30 @@ def ray_head(cpus: int = 4, **environment: str) -> Iterator[Head]:
             stderr=subprocess.STDOUT,
             start_new_session=True,
         )
+        head = psutil.Process(process.pid)
         try:
             url = f"http://127.0.0.1:{dashboard}"
-            _wait_for_answer(url)
+            _wait_for_answer(url, process)
+            _wait_for_answer(f"http://127.0.0.1:{agent}/api/local_raylet_healthz", process)  # the agent starts the jobs
             yield Head(f"{ray.util.get_node_ip_address()}:{port}", given | {"RAY_ADDRESS": url}, Path(folder))
         finally:
-            for member in [*psutil.Process(process.pid).children(recursive=True), psutil.Process(process.pid)]:
+            for member in [*head.children(recursive=True), head] if process.poll() is None else ():
                 with suppress(psutil.NoSuchProcess):
                     member.kill()
             process.wait()
 
 
 def submit(head: Head, words: Sequence[str], *options: str) -> subprocess.CompletedProcess[str]:
-    """Submit a job from this repository and wait for it, unless --no-wait is given. All output goes to stdout.
-
-    The submission is retried while the head is still starting.
-    """
-    last_s = time.monotonic() + PATIENCE_S
-    while True:
-        job = subprocess.run(
-            [RAY, "job", "submit", "--working-dir", ".", *options, "--", *words],
-            cwd=ROOT,
-            env=head.environment,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            check=False,
-        )
-        if "No available agent" not in job.stdout or time.monotonic() > last_s:
-            return job
-        time.sleep(1.0)
+    """Submit a job from this repository and wait for it, unless --no-wait is given. All output goes to stdout."""
+    return subprocess.run(
+        [RAY, "job", "submit", "--working-dir", ".", *options, "--", *words],
+        cwd=ROOT,
+        env=head.environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+    )
 
 
 def status(head: Head, job: str) -> str:
@@ -116,12 +131,14 @@ def _request(head: Head, method: str, resource: str) -> dict[str, Any]:
         return body
 
 
-def _wait_for_answer(url: str) -> None:
+def _wait_for_answer(url: str, head: subprocess.Popen[bytes]) -> None:
     last_s = time.monotonic() + PATIENCE_S
     while True:
         try:
             urllib.request.urlopen(url, timeout=2).close()
             return
         except (urllib.error.URLError, OSError):
+            if head.poll() is not None:
+                raise HeadEnded from None
             assert time.monotonic() < last_s, "the head did not come up"
             time.sleep(0.2)
