@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from ripieno._shared.warning_kinds import Warn, WarningText
@@ -23,6 +24,7 @@ from ripieno.orchestrator.search.trial_settings_and_results import (
     get_search_section,
     summarize_front,
 )
+from ripieno.orchestrator.search.trials.kept_state import STATE_FOLDER
 from ripieno.orchestrator.search.trials.shared_paths import describe_shared_paths
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking.failure_tags import tag_failed_trials
@@ -37,8 +39,7 @@ RESULT_MODULES = (
 
 def list_warnings(strategy: Strategy) -> Sequence[WarningText]:
     assert isinstance(strategy, ObjectiveTrials)
-    state = strategy.progress
-    return [*state.warnings, WarningText(state.changed_state)] if state.changed_state else state.warnings
+    return strategy.progress.warnings
 
 
 def write_objective_results(finished: FinishedRun) -> Results:
@@ -66,6 +67,10 @@ def write_objective_results(finished: FinishedRun) -> Results:
                     lost.append(
                         Warn.RECOVERED.row(f"the checkpoint of trial {row.trial} is missing from the run's values")
                     )
+    if state.kept_state and search.pickled:
+        with suppress(CheckpointReplaced):  # the script's call then warns of the empty folder
+            (folder / STATE_FOLDER).mkdir(exist_ok=True)
+            copy_saved_checkpoint(finished.spec.storage, finished.files, state.kept_state, folder / STATE_FOLDER)
     objectives = SearchObjectives(search.metric, search.direction, search.objectives)
     write_trial_files(rows, objectives, best[0].trial if best else -1, folder)
     write_importance(estimate_importance(search, list(state.trials.values())), folder)
@@ -84,8 +89,6 @@ def write_objective_results(finished: FinishedRun) -> Results:
         summary += _summarize_choice(rows, chosen, search.metric, trials_folder / str(chosen.trial))
         summary += _summarize_confirmation(strategy)
         summary += summarize_failed_leaders(leaders)
-    if state.changed_state:
-        summary.append(("warning", state.changed_state))
     if shared := describe_shared_paths(trials_folder, str(Path.cwd())):
         summary.append(("warning", shared))
     return Results(

@@ -50,7 +50,7 @@ SEARCH_KEYS = frozenset((
     "objective", "command", "space", "constraints", "method", "metric", "mode", "objectives", "trials", "epochs",
     "budget_s", "budget_steps", "budget_gpu_s", "patience", "max_failed_trials", "start_from", "known", "keep",
     "workers", "min_workers", "prefetch", "trial_resources", "extends", "enqueue", "inherited_trials",
-    "reuse_processes", "fail_early", "optuna_sampler", "advisor", "confirm", *COMMAND_KEYS,
+    "reuse_processes", "harmless_state", "fail_early", "optuna_sampler", "advisor", "confirm", *COMMAND_KEYS,
 ))
 # fmt: on
 """The keys that apply without a Task. All others must keep their defaults."""
@@ -77,7 +77,7 @@ def validate_objective_search(spec: Spec) -> Iterator[Violation]:
     if search.mode is None and infer_direction(search.metric) is None:
         why = f"is not set, and the name {search.metric} does not show whether higher is better. Set it to max or min."
         yield reject(("search", "mode"), why, ("search", "metric"))
-    for key in ("reuse_processes",) if search.command else COMMAND_KEYS:
+    for key in ("reuse_processes", "harmless_state") if search.command else COMMAND_KEYS:
         if getattr(search, key) != Search.model_fields[key].default:
             yield reject(("search", key), f"applies only to search.{'objective' if search.command else 'command'}.")
     for key, fix in NEED_SPACE.items() if search.is_optuna else ():
@@ -245,8 +245,13 @@ def check_objective_search(spec: Spec) -> Iterator[Violation]:
     elif search.objective and search.advisor != "tune":  # as in Ray Tune, a trainable is first loaded by a trial
         try:
             pickled = Path(search.objective).read_bytes() if search.pickled else b""
-            FunctionProcess(
-                FunctionSource(search.objective, pickled, sampler=search.sampler if search.is_optuna else ""), {}
-            ).close()
+            sampler = search.sampler if search.is_optuna else ""
+            process = FunctionProcess(
+                FunctionSource(search.objective, pickled, sampler=sampler, state=search.state_kind), {}
+            )
+            process.close()
         except (LoadFailed, OSError) as error:
             yield reject(OBJECTIVE, f"is {search.objective}, which cannot be used: {error}".rstrip(".?") + ".")
+            return
+        if process.refusal and not search.is_sequential:
+            yield reject(("search", "workers"), f"is {search.workers}, but {process.refusal}.")

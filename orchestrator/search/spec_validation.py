@@ -69,7 +69,7 @@ def validate_search(spec: Spec) -> Iterator[Violation]:
             "class, each worker runs one trial at a time, so set resources.per_worker instead."
         )
         yield reject(("search", "trial_resources"), why)
-    for key in ("reuse_processes", *COMMAND_KEYS):
+    for key in ("reuse_processes", "harmless_state", *COMMAND_KEYS):
         if getattr(search, key) != Search.model_fields[key].default:
             target = "command" if key in COMMAND_KEYS else "objective"
             yield reject(("search", key), f"applies only to search.{target}, not to a Task. Remove it.")

@@ -300,6 +300,11 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
         description="run a function's trials one after another in the same process. This saves milliseconds per trial, "
         "but a trial sees whatever earlier ones changed",
     )
+    harmless_state: bool = Field(
+        default=False,
+        description="declare that neither another trial nor your script reads what a function's trial changes in "
+        "global variables, closures or attributes. Such changes are then neither kept nor refused",
+    )
     argument_style: Literal["options", "flags", "hydra"] = Field(
         default="options",
         description="how hyperparameters are appended to search.command. `options` gives --NAME=VALUE, `flags` also "
@@ -403,6 +408,18 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
     def is_optuna(self) -> bool:
         """True if `objective` has no space: it takes an Optuna trial, or an advisor chooses its values."""
         return bool(self.objective) and not self.space
+
+    @property
+    def state_kind(self) -> Literal["optuna", "function", ""]:
+        """The kind of objective whose state between trials is kept or refused; "" if there is none to watch."""
+        if not self.objective or self.harmless_state or self.advisor == "tune":  # Tune isolates its trials too
+            return ""
+        return "optuna" if self.is_optuna else "function"
+
+    @property
+    def is_sequential(self) -> bool:
+        """True if at most one trial of a function or command runs at a time."""
+        return self.max_worker_count == 1 and (self.trial_resources is None or self.trials_per_worker == 1)
 
     @property
     def sampler(self) -> str:

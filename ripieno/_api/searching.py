@@ -14,6 +14,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 from ripieno._api.run_functions import STATE, run
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.runs.location.entry_points import PYTHON_SEARCH, delegate
 
 if TYPE_CHECKING:
@@ -207,10 +208,25 @@ def search(
         else:
             section |= {"objective": objective} if isinstance(objective, str) else {"command": list(objective)}
         result = _read_result(run({**shared, "search": section}, ray_address=ray_address or address))
+    if callable(objective):
+        _take_over_state(function, result.outcome)
     for label, text in result.outcome.rows:
         if label == "warning":
             warnings.warn(text, stacklevel=_find_caller_level())
     return replace(result, best_config=values.decode_config(result.best_config))
+
+
+def _take_over_state(objective: Callable[[Any], Any], outcome: Outcome) -> None:
+    """Give the script's objective the state that its trials have left, as if they had run in this process."""
+    from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+    from ripieno.orchestrator.search.trials.kept_state import STATE_FILE, STATE_FOLDER, KeptState, StateLost
+
+    if (folder := RunFolder(outcome.folder).results / STATE_FOLDER).is_dir():
+        try:
+            KeptState(objective, is_optuna=True).restore(folder / STATE_FILE)
+        except StateLost as lost:
+            message = f"your script lacks some of the state that the trials have kept, because {lost}"
+            Warn.DELAYED.issue(message, stacklevel=_find_caller_level())
 
 
 def _find_caller_level() -> int:

@@ -22,6 +22,7 @@ RUN_TRIAL = "objective"
     checkpoint: If present, the path of the checkpoint to continue from; see `storage.checkpoint_folders`.
     resume: With a checkpoint: its step, the metrics at that step, and whether the trial must load it.
     reported: If the trial starts again without a checkpoint: its latest metrics, and their step.
+    state: If present, the path of the objective's latest state, which is stored like a checkpoint.
     study: For an Optuna objective; see `optuna_objective_study`.
     prune: If present, an Optuna objective's `should_prune` returns True from now on.
     replies: If present, the next piece of the advisor's messages to the trial. Each message is a line.
@@ -43,6 +44,8 @@ PRUNED = "pruned"
 
 SAVED = "saved"
 """A metric of a result whose `TrialDetails` name a new checkpoint."""
+
+STATE = "state"
 
 PICKLE = "objective"
 """Name of the input that holds a pickled function."""
@@ -70,8 +73,10 @@ class TrialDetails(Struct, omit_defaults=True):
         optuna: At the trial's end: its "record" as JSON, the pickled "sampler", and a constraint that it "violated".
         requests: "stop" after `trial.study.stop()`, and "last" if the trial ends after its next report.
         messages: The next piece of the trial's messages to the advisor.
-        changed: The values outside the objective that the trial has changed, such as global variables.
+        changed: Only in the runs of earlier releases: the values outside the objective that the trial has changed.
         checkpoint: The path of the checkpoint that it has just reported.
+        state: The path of the objective's new state. A work item that stops a trial may have it too.
+        refusal: The reason why the search cannot go on with the objective's state.
     """
 
     config: dict[str, Any] = {}
@@ -84,6 +89,8 @@ class TrialDetails(Struct, omit_defaults=True):
     messages: str = ""
     changed: dict[str, bool] = {}
     checkpoint: str = ""
+    state: str = ""
+    refusal: str = ""
 
 
 def thin_points(points: list[tuple[float, float]]) -> None:

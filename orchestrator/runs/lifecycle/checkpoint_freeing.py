@@ -71,7 +71,7 @@ class _CheckpointSweeper:
             return
         results = (event for event in batch.events if isinstance(event, Result))
         may_have_written = any(result.failure or SAVED in result.metrics for result in results)
-        if not (self._kept or may_have_written):
+        if not (self._kept or may_have_written or self._strategy.progress.kept_state):
             return
         kept = {*self._strategy.list_checkpoints(), *self._run.backup.list_held_checkpoints()}
         if self._kept - kept:

@@ -33,6 +33,7 @@ from ripieno.orchestrator.engine.core.objective_function_trial_requests import (
     RETIRED_GPU,
     RUN_TRIAL,
     SECONDS,
+    STATE,
     STOP_TRIAL,
     TrialDetails,
     has_checkpoint,
@@ -44,7 +45,6 @@ from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.search.methods.pruners import Comparisons, Pruner
 from ripieno.orchestrator.search.methods.searcher_interface import Searcher, Segment
 from ripieno.orchestrator.search.methods.successive_halving_brackets import BUDGET_TOLERANCE
-from ripieno.orchestrator.search.strategy.changed_state_warning import describe_changed_state
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import MIN_TIMEOUT_S, PATIENCE
 from ripieno.orchestrator.search.strategy.objective_outcomes import TrialOutcomes
 from ripieno.orchestrator.search.strategy.objective_search_state import (
@@ -62,6 +62,14 @@ PROGRESS_S = 5.0
 
 WORKER_SLACK_S = 900.0  # a worker enforces timeouts itself, and may have to import the objective first
 MAX_LOSSES = 3  # workers that a trial may lose before it fails
+
+
+class _StateDetails(msgspec.Struct):
+    """The fields of `TrialDetails` about the objective's state."""
+
+    changed: dict[str, bool] = {}
+    state: str = ""
+    refusal: str = ""
 
 
 class ObjectiveTrials(TrialOutcomes):
@@ -105,6 +113,8 @@ class ObjectiveTrials(TrialOutcomes):
         for work, result, _ in results:
             state.now_s = max(state.now_s, result.received_s)
             number: Any = work.params["trial"]
+            if result.report:
+                self._record_state(msgspec.msgpack.decode(result.report, type=_StateDetails))
             if work.kind == RUN_TRIAL:
                 self._handle_result(number, result)
                 latest |= self._get_trial_metric(number)
@@ -155,9 +165,10 @@ class ObjectiveTrials(TrialOutcomes):
         return [*self.settings.inputs.values(), *sorted(values)]
 
     def list_checkpoints(self) -> set[Ref]:
-        """Return the checkpoints that a trial may continue from, and those of the best trials."""
+        """Return the checkpoints that trials may continue from, the best trials' ones, and the objective's state."""
         saved = (*self._state.checkpoints.values(), *(active.checkpoint for active in self._state.active.values()))
-        return {checkpoint.ref for checkpoint in saved if checkpoint}
+        kept_state = [Ref(self._state.kept_state)] if self._state.kept_state else []
+        return {*(checkpoint.ref for checkpoint in saved if checkpoint), *kept_state}
 
     @property
     def state(self) -> tuple[State, Any, Comparisons]:
@@ -178,6 +189,8 @@ class ObjectiveTrials(TrialOutcomes):
         placed = state.placed.setdefault(worker, [])
         if len(placed) >= self.settings.per_worker:
             return False
+        if state.kept_state and any(numbers for other, numbers in state.placed.items() if other != worker):
+            return False  # the search has got more workers, but its trials depend on each other
         awaits_stopping = not self._pruner and behaviors.awaits_stopping_trials(self.settings.behavior)
         if resources and awaits_stopping and (state.stopping or state.to_stop):
             return False  # the searcher could continue a trial that still holds its resources
@@ -250,6 +263,8 @@ class ObjectiveTrials(TrialOutcomes):
                 params["config"] = state.trials[number].config
                 if (seed := state.trials[number].seed) is not None:
                     params["seed"] = seed
+                if state.kept_state:
+                    params[STATE] = state.kept_state
                 if saved := active.checkpoint:
                     if is_checkpoint_path(saved.ref):
                         params[CHECKPOINT] = saved.ref
@@ -356,10 +371,16 @@ class ObjectiveTrials(TrialOutcomes):
     def _record_details(self, number: int, details: TrialDetails) -> None:
         self._state.trials[number].add_details(details)
         self._state.active[number].is_ending |= "last" in details.requests
-        if details.changed and not self._state.changed_state:
-            self._state.changed_state = describe_changed_state(number, [*details.changed])
         if isinstance(self.searcher, OptunaStudy):
             self.searcher.record_details(number, details)
+
+    def _record_state(self, details: _StateDetails) -> None:
+        """Note the objective's new state. Raises RunFailed if it cannot be kept."""
+        state = self._state
+        state.changed_state = state.changed_state or ", ".join(details.changed)
+        state.kept_state = details.state or state.kept_state
+        if details.refusal and not state.changed_state:
+            raise RunFailed(details.refusal)
 
     def _should_continue(self, number: int, value: float | None, *, has_saved: bool) -> bool:
         state = self._state

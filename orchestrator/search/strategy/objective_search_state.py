@@ -134,7 +134,8 @@ class State(Struct):
     traceback: str = ""  # the latest traceback of a failed trial
     checkpoints: dict[int, SavedCheckpoint] = {}  # the last one of paused and ended trials
     warnings: list[WarningText] = []  # the latest
-    changed_state: str = ""  # the warning about the first trial that changed a value outside the objective
+    changed_state: str = ""  # set if an earlier release has accepted the objective's state, which then stays accepted
     retired_gpus: dict[str, list[int]] = {}  # indices, by worker
     steering: Steering = msgspec.field(default_factory=Steering)
     finalists: list[Finalist] = []
+    kept_state: str = ""  # the path of the objective's latest state

@@ -19,6 +19,7 @@ from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.runtime_environment import build_search_path
 from ripieno.cluster.subprocess_supervision import CommandExit, SupervisedCommand
 from ripieno.orchestrator.search.trials import objective_function_runner
+from ripieno.orchestrator.search.trials.kept_state import StateChange
 from ripieno.orchestrator.search.trials.objective_function_runner import (
     Details,
     Failed,
@@ -26,6 +27,7 @@ from ripieno.orchestrator.search.trials.objective_function_runner import (
     Restored,
     Returned,
     Start,
+    Stateful,
     ToAdvisor,
     Verdict,
     needs_answer,
@@ -64,6 +66,8 @@ class FunctionProcess:
     Attributes:
         alive: The process has not ended, so it can take a trial after the current one.
         obstacle: See `Loaded`.
+        refusal: See `Stateful`; otherwise "".
+        change: The latest change of the objective's state. Its reader resets it.
         verdict: The answer to the trial's reports.
 
     Raises:
@@ -73,6 +77,8 @@ class FunctionProcess:
     def __init__(self, source: FunctionSource, environment: Mapping[str, str], *, in_process: bool = False) -> None:
         self.environment, self.alive, self.obstacle = environment, True, ""
         self.verdict: Verdict = "continue"
+        self.refusal = ""
+        self.change: StateChange | None = None
         self._paused = False  # the trial is waiting in `report` for an answer
         self._command: SupervisedCommand | None = None
         if in_process:
@@ -112,11 +118,17 @@ class FunctionProcess:
             if monotonic() >= deadline_s and self._command is not None:
                 return None
         try:
-            message: Message | Loaded = self._connection.recv()
+            message: Message | Loaded | Stateful | StateChange = self._connection.recv()
         except (EOFError, OSError):
             end = self._command.wait(2 * GRACE_S) if self._command else None
             self.close()
             return _describe_exit(end)
+        if isinstance(message, Stateful):
+            self.refusal = message.refusal
+            return self.receive(deadline_s - monotonic())
+        if isinstance(message, StateChange):
+            self.change = message
+            return self.receive(max(GRACE_S, deadline_s - monotonic()))  # the trial's end follows
         self._paused = needs_answer(message)
         if isinstance(message, Loaded):
             self.obstacle = message.obstacle

@@ -1,8 +1,8 @@
 """The loop that loads an objective function, and then runs the trials that a worker sends.
 
 The worker sends a `FunctionSource` and gets `Loaded` or `Failed`. For each trial it then sends `Start`, answers every
-`Report` with a `Verdict`, and gets `Returned` or `Failed`. `Restored` and `Details` need no answer.
-A `ToAdvisor` that waits is answered with the advisor's reply, or with "stop".
+`Report` with a `Verdict`, and gets `Returned` or `Failed`. `Restored`, `Details` and `StateChange` need no
+answer. A `ToAdvisor` that waits is answered with the advisor's reply, or with "stop".
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from ripieno._shared.run_logging.scope import get_scope, log_to
 from ripieno.cluster.device_errors import find_device_error
 from ripieno.orchestrator.runtime.workers.trial_forking import TrialForks
 from ripieno.orchestrator.search.trials.import_seeding import ImportGenerators
+from ripieno.orchestrator.search.trials.kept_state import KeptState, StateChange, StateLost, explain_loss
 from ripieno.orchestrator.search.trials.objective_loading import ObjectiveInvalid, load_function
-from ripieno.orchestrator.search.trials.objective_state import ObjectiveState
 from ripieno.orchestrator.search.trials.ray_in_trials import enter_trial_process, redirect_ray_init
 from ripieno.orchestrator.search.trials.trial_api import (
     Report,
@@ -46,25 +46,34 @@ OWN_MODULES = (
     "importlib",
 )
 
-MAX_CHANGES = 6  # one more than a warning names
-
 Verdict: TypeAlias = Literal["continue", "prune", "stop"]
 
 
 class Start(NamedTuple):
-    """A trial, with the folder of the checkpoint to continue from, and the history for an Optuna objective."""
+    """A trial, with the folder of the checkpoint to continue from, and the history for an Optuna objective.
+
+    Attributes:
+        state_file: The file that keeps the objective's state, and may not exist yet. Without it, state is refused.
+    """
 
     trial: Trial
     config: dict[str, Any]
     checkpoint: str = ""
     study: Mapping[str, Any] | None = None
     has_own_seed: bool = False
+    state_file: str = ""
 
 
 class Loaded(NamedTuple):
     """The objective is ready. If there is an `obstacle` to forking, the process runs only one trial."""
 
     obstacle: str = ""
+
+
+class Stateful(NamedTuple):
+    """The objective's code keeps state, so its trials cannot run at the same time. It precedes `Loaded`."""
+
+    refusal: str
 
 
 class Restored(NamedTuple):
@@ -126,7 +135,9 @@ def serve(connection: Connection, *, owns_process: bool = True) -> None:
 
         state = None
         with suppress(Exception):  # the user's objects may raise anything
-            state = ObjectiveState(function) if owns_process else None
+            state = KeptState(function, is_optuna=source.state == "optuna") if owns_process and source.state else None
+        if state and (refusal := state.predict_refusal()):
+            connection.send(Stateful(refusal))
 
         def run_trial() -> Returned | Failed:
             start = connection.recv()
@@ -156,7 +167,13 @@ class _RunningTrial:
         self._lock, self._pid, self._scope, self._outer = Lock(), os.getpid(), ExitStack(), get_scope()
         self._is_running, self._has_logged = True, False
 
-    def run(self, function: Callable[[Any], Any], state: ObjectiveState | None) -> Returned | Failed:
+    def run(self, function: Callable[[Any], Any], state: KeptState | None) -> Returned | Failed:
+        if state and Path(self._start.state_file).is_file():
+            try:
+                state.restore(Path(self._start.state_file))
+            except StateLost as lost:
+                self._connection.send(StateChange(explain_loss(lost)))
+                return Failed(explain_loss(lost))
         link = TrialLink(self._start.trial, self._deliver, self._restore, self._record, self._tell, self._ask)
         thread_link.set(link)
         process_links.append(link)
@@ -178,15 +195,24 @@ class _RunningTrial:
         finally:
             if os.getpid() != self._pid:  # a fork of the objective must not serve trials
                 os._exit(0)
-            if state and (changed := state.list_changes(self._config)):
-                with suppress(TrialStopped):
-                    self._send(Details({"changed": dict.fromkeys(changed[:MAX_CHANGES], True)}))
             with self._lock:
                 self._is_running = False
+                if state and (change := self._settle_state(state)) is not None:
+                    with suppress(ConnectionError):
+                        self._connection.send(change)
                 if self._has_logged:
                     write_strings("params", self._config, unless_set=True)
                 self._scope.close()
             process_links.remove(link)
+
+    def _settle_state(self, state: KeptState) -> StateChange | None:
+        """Save or refuse what the trial has changed, even if it has failed or was stopped."""
+        if not self._start.state_file:
+            return StateChange(refusal) if (refusal := state.find_refusal(self._config)) else None
+        try:
+            return StateChange() if state.save(Path(self._start.state_file), self._config) else None
+        except OSError as error:
+            return StateChange(f"the objective's state cannot be saved: {error}. Correct that, and resume the search")
 
     def _call_optuna(self, function: Callable[[Any], Any], link: TrialLink) -> Any:
         from ripieno.orchestrator.search.trials.optuna.optuna_trial import call_objective

@@ -6,7 +6,7 @@ import importlib
 import inspect
 import pickle
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 from ripieno.orchestrator.text_formatting import did_you_mean
 
@@ -16,6 +16,8 @@ SAMPLER_IMPORTS = {
     **dict.fromkeys(("cma_es", "CmaEsSampler"), ("cmaes",)),
 }
 """The slow imports that a sampler makes on first use."""
+
+StateKind: TypeAlias = Literal["optuna", "function", ""]
 
 loading: list[str] = []
 """The module that this process is importing for its objective, if any."""
@@ -28,6 +30,7 @@ class FunctionSource(NamedTuple):
         isolate: Run each trial in a process of its own.
         sampler: The sampler of an Optuna objective; otherwise "".
         seed: The seed of the random generators during the import.
+        state: How the objective's state is judged: as an Optuna objective's, as another function's, or not at all.
     """
 
     name: str
@@ -35,6 +38,7 @@ class FunctionSource(NamedTuple):
     isolate: bool = False
     sampler: str = ""
     seed: int | None = None
+    state: StateKind = ""
 
 
 class ObjectiveInvalid(Exception):

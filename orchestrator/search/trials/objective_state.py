@@ -1,4 +1,4 @@
-"""The values outside an objective that a trial changes, although no other process can see the change."""
+"""The values outside an objective that its trials may change, such as global variables."""
 
 from __future__ import annotations
 
@@ -7,16 +7,18 @@ import re
 import sys
 import sysconfig
 from argparse import Namespace
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache, partial
 from inspect import getattr_static
 from itertools import count, islice, pairwise
+from math import inf
 from numbers import Integral, Number
+from operator import setitem
 from pathlib import Path
 from types import CellType, CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType, SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from ripieno.orchestrator.runtime.user_code.import_path import INSTALLED
 
@@ -28,8 +30,12 @@ MAX_ITEMS, MAX_ELEMENTS = 32, 4096
 
 _ABSENT = object()
 _CACHE_NAME = re.compile("cache|memo(?!ry)", re.IGNORECASE)
+_ADDRESS = re.compile(" at 0x[0-9a-f]+")
 _TESTS = ("POP_JUMP", "JUMP_IF", "TO_BOOL", "CONTAINS_OP", "UNARY_NOT")
 _WRAPPED = ("func", "__wrapped__")
+
+Key: TypeAlias = tuple[str, int]
+"""A value's path, and the number of earlier values with that path. It is the same in every process."""
 
 
 class _Watched(NamedTuple):
@@ -38,20 +44,33 @@ class _Watched(NamedTuple):
     path: str
     name: str
     read: Callable[[], Any]
+    write: Callable[[Any], None]
     value: Any
     summary: Any
+
+    @property
+    def is_best(self) -> bool:
+        """True if its name or its first value shows that it tracks a best score."""
+        return "best" in self.path.lower() or (isinstance(self.value, float) and abs(self.value) == inf)
 
 
 class ObjectiveState:
     """The variables, attributes and items that an objective's own code can reach. Libraries' objects are not entered.
 
     Cost: independent of the size of the data, none of which is copied.
+
+    Attributes:
+        definitions: The user's functions and classes among them, by name. A pickle must not copy these.
     """
 
     def __init__(self, objective: Callable[..., Any]) -> None:
-        self._watched: list[_Watched] = []
+        self.definitions: dict[tuple[str, str], Any] = {}
+        self._watched: dict[Key, _Watched] = {}
+        self._paths: Counter[str] = Counter()
         self._names: set[str] = set()  # the identifiers in the code
         self._assigned: set[str] = set()  # the attributes that it sets
+        self._rebound: set[str] = set()  # the variables of a module or closure that it sets
+        self._compared: set[str] = set()  # as in `if loss < lowest`
         self._tested: set[str] = set()  # as in `if data is None` and `if key not in loaded`
         self._owners: list[tuple[str, Any, set[str]]] = []  # objects, with their watched attributes
         self._queue: deque[tuple[str, str, Any]] = deque([("", "", objective)])
@@ -66,20 +85,54 @@ class ObjectiveState:
             if not self._queue:
                 self._watch_attributes()
 
-    def list_changes(self, config: Mapping[str, Any]) -> list[str]:
-        """Return the paths of the changed values, apart from caches and copies of the trial's hyperparameters."""
+    def list_changes(self, config: Mapping[str, Any], *, only_bests: bool = False) -> list[str]:
+        """Return the paths of the changed values, apart from caches and copies of the trial's hyperparameters.
+
+        Args:
+            only_bests: Return only values that track a best score, or that hold scores which the code compares.
+        """
         changed = []
-        for watched in self._watched:
+        for watched in self._watched.values():
             with suppress(Exception):
-                if self._has_changed(watched, config):
+                if self._has_changed(watched, config) and (not only_bests or self._tracks_best(watched)):
                     changed.append(watched.path)
         return [*dict.fromkeys(changed)]
+
+    def list_assigned_bests(self) -> list[str]:
+        """Return the paths of the best scores that the code sets. No trial needs to have run."""
+        assigned = self._assigned | self._rebound
+        numbers = (watched for watched in self._watched.values() if isinstance(watched.value, Number))
+        return [watched.path for watched in numbers if watched.is_best and watched.name in assigned]
+
+    def read_differences(self, config: Mapping[str, Any]) -> dict[Key, tuple[Any, bool]]:
+        """Return the values that differ from their first ones, apart from caches, and whether each did so in place."""
+        values = {}
+        for key, watched in self._watched.items():
+            with suppress(Exception):
+                new = watched.read()
+                differs = new is not watched.value or _summarize(new) != watched.summary
+                may_be_cache = watched.name in self._tested and not self._has_changed(watched, config)
+                if differs and new is not _ABSENT and not may_be_cache:
+                    values[key] = new, new is watched.value
+        return values
+
+    def write(self, values: Mapping[Key, tuple[Any, bool]]) -> None:
+        """Set the values that `read_differences` has returned in another process."""
+        for key, (value, in_place) in values.items():
+            watched = self._watched[key]
+            if not (in_place and _fill(watched.value, value)):
+                watched.write(value)
+
+    def _tracks_best(self, watched: _Watched) -> bool:
+        new = watched.read()
+        newest = new[-1:] if isinstance(new, list) and len(new) > MAX_ITEMS else new
+        return watched.is_best or (watched.name in self._compared and _holds_score(newest))
 
     def _has_changed(self, watched: _Watched, config: Mapping[str, Any]) -> bool:
         old, new = watched.value, watched.read()
         if new is old and _summarize(new) == watched.summary:
             return False
-        is_best = "best" in watched.path.lower()
+        is_best = watched.is_best
         if _is_hyperparameter(new, config) and not is_best:
             return False
         may_be_cache = watched.name in self._tested and not is_best
@@ -95,12 +148,15 @@ class ObjectiveState:
             return not _is_scalar(new) or bool(new != old)
         return is_best or _summarize(new) != watched.summary or (_holds_score(new) and bool(new != old))
 
-    def _watch(self, path: str, name: str, read: Callable[[], Any], *, is_item: bool = False) -> None:
+    def _watch(
+        self, path: str, name: str, read: Callable[[], Any], write: Callable[[Any], None], *, is_item: bool = False
+    ) -> None:
         limit = MAX_VALUES // 2 if is_item else MAX_VALUES  # data must leave room for variables
         if len(self._watched) < limit and not _CACHE_NAME.search(name):
             with suppress(Exception):
                 value = read()
-                self._watched.append(_Watched(path, name, read, value, _summarize(value)))
+                self._watched[path, self._paths[path]] = _Watched(path, name, read, write, value, _summarize(value))
+                self._paths[path] += 1
                 self._queue.append((path, name, value))
 
     def _follow(self, *values: Any) -> None:
@@ -122,15 +178,19 @@ class ObjectiveState:
             self._watch_arguments(dict(zip(names, value.args, strict=False)) | value.keywords)
         elif issubclass(kind, dict):
             for key in islice(value, MAX_ITEMS):
-                self._watch(f"{path}[{key!r:.40}]", name, partial(dict.get, value, key, _ABSENT), is_item=True)
+                read, write = partial(dict.get, value, key, _ABSENT), partial(setitem, value, key)
+                label = _ADDRESS.sub("", repr(key))
+                self._watch(f"{path}[{label:.40}]", name, read, write, is_item=True)
         elif issubclass(kind, list | tuple | deque):
             for index in range(min(len(value), MAX_ITEMS)):
-                self._watch(f"{path}[{index}]", name, partial(value.__getitem__, index), is_item=True)
+                read, write = partial(value.__getitem__, index), partial(setitem, value, index)
+                self._watch(f"{path}[{index}]", name, read, write, is_item=True)
         elif issubclass(kind, ModuleType):
             if self._is_own(value.__name__):
                 self._owners.append((value.__name__, value, set()))
         elif issubclass(kind, type):
             if self._is_own(value.__module__):
+                self.definitions.setdefault((value.__module__, value.__name__), value)
                 self._owners.append((value.__name__, value, set()))
                 self._follow(*value.__bases__, *(item for item in vars(value).values() if type(item) is FunctionType))
         elif kind in (SimpleNamespace, Namespace) or self._is_own(kind.__module__):
@@ -144,10 +204,11 @@ class ObjectiveState:
         self._follow(vars(function).get("__wrapped__"))
         if not self._is_own(variables.get("__name__", "")):
             return
+        self.definitions.setdefault((function.__module__, function.__qualname__), function)
         for name in dict.fromkeys(self._scan_code(code)):
-            self._watch(name, name, partial(variables.get, name, _ABSENT))
+            self._watch(name, name, partial(variables.get, name, _ABSENT), partial(setitem, variables, name))
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-            self._watch(name, name, partial(_read_cell, cell))
+            self._watch(name, name, partial(_read_cell, cell), partial(setattr, cell, "cell_contents"))
         defaults = zip(code.co_varnames[: code.co_argcount][::-1], (function.__defaults__ or ())[::-1], strict=False)
         self._watch_arguments(dict(defaults) | (function.__kwdefaults__ or {}))
         if vars(function) or function.__name__ in code.co_names:
@@ -156,13 +217,19 @@ class ObjectiveState:
     def _watch_arguments(self, arguments: Mapping[str, Any]) -> None:
         for name, value in arguments.items():
             if not _is_scalar(value):
-                self._watch(name, name, partial(arguments.get, name))
+                self._watch(name, name, partial(arguments.get, name), partial(_refuse_write, name))
 
     def _scan_code(self, code: CodeType) -> Iterator[str]:
         """Note how code uses identifiers, and yield those of its global variables."""
         self._names.update(code.co_names)
-        for instruction, following in pairwise(dis.get_instructions(code)):
+        instructions = list(dis.get_instructions(code))
+        self._compared.update(_list_compared_names(instructions))
+        for instruction, following in pairwise(instructions):
             name = instruction.argval
+            if instruction.opname == "STORE_GLOBAL" or (
+                instruction.opname == "STORE_DEREF" and name in code.co_freevars
+            ):
+                self._rebound.add(name)
             if isinstance(name, CodeType):
                 yield from self._scan_code(name)
             elif instruction.opname.endswith("_GLOBAL"):
@@ -179,7 +246,9 @@ class ObjectiveState:
             may_appear = self._assigned if not isinstance(owner, type | ModuleType) else set()
             for name in sorted(((self._names & present) | may_appear) - watched):
                 watched.add(name)
-                self._watch(f"{path}.{name}", name, partial(_read_attribute, owner, name))
+                self._watch(
+                    f"{path}.{name}", name, partial(_read_attribute, owner, name), partial(setattr, owner, name)
+                )
 
     def _is_own(self, module: str) -> bool:
         package = module.partition(".")[0]
@@ -202,6 +271,43 @@ def _is_library(package: str) -> bool:
     if not (file := getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), None)):
         return package in sys.stdlib_module_names
     return not INSTALLED.isdisjoint(Path(file).parts) or Path(file).is_relative_to(sysconfig.get_path("stdlib"))
+
+
+def _list_compared_names(instructions: list[dis.Instruction]) -> Iterator[str]:
+    """Yield the identifiers in the operands of `<` and `>`, which directly precede the comparison."""
+    for number, comparison in enumerate(instructions):
+        if comparison.opname == "COMPARE_OP" and comparison.argval in ("<", "<=", ">", ">="):
+            for operand in reversed(instructions[:number]):
+                if not _is_inside(operand.positions, comparison.positions):
+                    break
+                if operand.opname.startswith("LOAD") and isinstance(operand.argval, str):
+                    yield operand.argval
+
+
+def _is_inside(inner: dis.Positions | None, outer: dis.Positions | None) -> bool:
+    if inner is None or outer is None or None in (*inner, *outer):
+        return False
+    starts_later = (inner.lineno, inner.col_offset) >= (outer.lineno, outer.col_offset)
+    return starts_later and (inner.end_lineno, inner.end_col_offset) <= (outer.end_lineno, outer.end_col_offset)
+
+
+def _fill(container: Any, content: Any) -> bool:
+    """Give a container the content of another, so that other references to it see that. Return False if it is none."""
+    if type(container) is not type(content):
+        return False
+    if isinstance(container, dict | set | list | deque):
+        container.clear()
+        (container.update if isinstance(container, dict | set) else container.extend)(content)
+        return True
+    if type(container).__name__ in ("ndarray", "Tensor") and container.shape == content.shape:
+        with suppress(ValueError, RuntimeError):  # it is read-only, or needs a gradient
+            container[...] = content
+            return True
+    return False
+
+
+def _refuse_write(name: str, value: Any) -> None:
+    raise TypeError(f"the bound argument {name} is a {type(value).__name__}, which cannot be set")
 
 
 def _read_cell(cell: CellType) -> Any:

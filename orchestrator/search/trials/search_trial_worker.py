@@ -84,6 +84,8 @@ def build_objective_settings(spec: Spec, started: Started, tracking: Mapping[str
         variables=describe_connection() | (REFUSE_RAY_TRAIN if get_grant_channel() else {}),
         values_folder=str(locate_values(spec.storage, files)),
         logs_reports=has_trial_runs and behaviors.logs_reported_curves(spec.behavior),
+        state=search.state_kind,
+        is_sequential=search.is_sequential,
     )
 
 

@@ -37,6 +37,7 @@ from ripieno.orchestrator.engine.core.objective_function_trial_requests import (
     PRUNED,
     SAVED,
     SECONDS,
+    STATE,
     STOP_TRIAL,
     thin_points,
 )
@@ -54,8 +55,9 @@ from ripieno.orchestrator.search.trials.objective_function_runner import (
     Start,
     ToAdvisor,
 )
-from ripieno.orchestrator.search.trials.objective_loading import FunctionSource
+from ripieno.orchestrator.search.trials.objective_loading import FunctionSource, StateKind
 from ripieno.orchestrator.search.trials.report_logging import ReportLog
+from ripieno.orchestrator.search.trials.state_transfer import StateTransfer
 from ripieno.orchestrator.search.trials.trial_api import METRICS_PREFIX, STEP, UNNAMED, Report, Trial
 from ripieno.orchestrator.search.trials.wandb_agent import SweepSettings
 
@@ -83,6 +85,8 @@ class ObjectiveSettings:
         variables: Environment variables of a function's process.
         values_folder: The engine's folder for checkpoints; "" if it is of an earlier release, which takes ZIP files.
         logs_reports: MLflow may get the trials' curves.
+        state: See `FunctionSource`.
+        is_sequential: The search runs one trial at a time, so the objective's state can be kept.
     """
 
     function: str
@@ -103,6 +107,13 @@ class ObjectiveSettings:
     variables: Mapping[str, str] = field(default_factory=dict)
     values_folder: str = ""
     logs_reports: bool = False
+    state: StateKind = ""
+    is_sequential: bool = False
+
+    @property
+    def shares_process(self) -> bool:
+        """True if all trials run in one process, as in Optuna."""
+        return self.is_sequential and self.state == "optuna"
 
 
 @dataclass(slots=True)
@@ -140,12 +151,12 @@ class _Running:
             self.awaits_reply = False
         return not self.awaits_reply and len(self.messages) <= MAX_PIECE_CHARS
 
-    def take_details(self) -> bytes:
-        """Return the next `TrialDetails`, or nothing if it would be empty."""
+    def take_details(self) -> dict[str, Any]:
+        """Return the fields of the next `TrialDetails`."""
         details = {**self.details, "messages": self.messages[:MAX_PIECE_CHARS]} if self.messages else self.details
         self.details = {}
         self.messages = self.messages[MAX_PIECE_CHARS:]
-        return msgspec.msgpack.encode(details) if details else b""
+        return details
 
 
 class ObjectiveExecutor:
@@ -177,6 +188,7 @@ class ObjectiveExecutor:
         self._commands: set[CommandProcess] = set()  # including those in their grace period
         self._cleanup = ExitStack()
         self._scratch: Path | None = None
+        self._state = StateTransfer(self._checkpoints, self._make_copy_folder)
 
     def execute(self, work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         """Start, continue or stop a trial. Raises WorkFailed, with the metrics so far, if the trial fails."""
@@ -188,7 +200,7 @@ class ObjectiveExecutor:
             for stopped in (*params.get("stop", ()), number):
                 self._end(stopped, stop=True)
             if work.kind == STOP_TRIAL:
-                return {}, {}
+                return {}, self._hand_over_state(work, MetricsWithReport(), {})
             self._running[number] = self._start(work)
         if (trial := self._running.get(number)) is None:
             raise WorkFailed(
@@ -212,7 +224,8 @@ class ObjectiveExecutor:
         metrics |= {f"{POINT}{step!r}": value for step, value in trial.points}
         metrics |= {PRUNED: 1.0} if trial.is_pruned else {}
         metrics |= {SAVED: 1.0} if CHECKPOINT in trial.details else {}
-        metrics.report = trial.log.take_line() + trial.take_details()
+        metrics.report = trial.log.take_line()
+        self._hand_over_state(work, metrics, trial.take_details())
         trial.points, trial.saved = [], None
         if failure is not None:
             raise WorkFailed(failure, metrics)
@@ -229,6 +242,13 @@ class ObjectiveExecutor:
         while self._idle:
             self._idle.pop().close()
         self._cleanup.close()
+
+    def _hand_over_state(self, work: Work, metrics: MetricsWithReport, details: dict[str, Any]) -> MetricsWithReport:
+        """Complete a result's report with its `TrialDetails`, including those about the objective's state."""
+        params: Mapping[str, Any] = work.params
+        details = details | self._state.store(max(0, params["trial"]), work.id)
+        metrics.report += msgspec.msgpack.encode(details) if details else b""
+        return metrics
 
     def _start(self, work: Work) -> _Running:
         params: Mapping[str, Any] = work.params
@@ -253,20 +273,25 @@ class ObjectiveExecutor:
         environment = {**settings.variables, **_build_environment(params)}
         copy = self._load_checkpoint(work)
         try:
+            keeps_state = settings.state and not self._in_process and (settings.is_sequential or STATE in params)
+            state_file = self._state.prepare(params.get(STATE, "")) if keeps_state else ""
             process = self._take_idle(environment) or self._start_function(work, environment)
         except (LoadFailed, OSError) as error:
             rmtree(copy, ignore_errors=True)
             failed = error.failed if isinstance(error, LoadFailed) else Failed(str(error))
             message = f"the objective cannot be started: {failed.message}"
-            raise WorkFailed(_to_failure(Cause.UNFIT, failed._replace(message=message))) from None
+            metrics = self._hand_over_state(work, MetricsWithReport(), {})
+            raise WorkFailed(_to_failure(Cause.UNFIT, failed._replace(message=message)), metrics) from None
         trial = Trial(number, f"{settings.trials_folder}/{number}", params.get("seed", settings.import_seed or 0))
-        process.start(Start(trial, config, copy, params.get("study"), has_own_seed="seed" in params))
+        process.start(Start(trial, config, copy, params.get("study"), "seed" in params, state_file))
         return _Running(number, process, log, params.get("resume") if copy else None, copy)
 
     def _start_function(self, work: Work, environment: Mapping[str, str]) -> FunctionProcess:
         settings, pickled = self._settings, self._read(work.inputs[PICKLE]) if PICKLE in work.inputs else b""
-        isolate = not (settings.reuse_processes or self._in_process)
-        source = FunctionSource(settings.function, pickled, isolate, settings.sampler, settings.import_seed)
+        isolate = not (settings.reuse_processes or settings.shares_process or self._in_process)
+        source = FunctionSource(
+            settings.function, pickled, isolate, settings.sampler, settings.import_seed, settings.state
+        )
         process = FunctionProcess(source, environment, in_process=self._in_process)
         if process.obstacle:
             _explain_slow_start(process.obstacle)
@@ -351,7 +376,10 @@ class ObjectiveExecutor:
             self._commands.discard(trial.process)
         if trial.checkpoint_copy:
             rmtree(trial.checkpoint_copy, ignore_errors=True)
-        if isinstance(process := trial.process, FunctionProcess) and process.alive:
+        if isinstance(process := trial.process, FunctionProcess):
+            self._state.note(process.change)
+            process.change = None
+        if isinstance(process, FunctionProcess) and process.alive:
             if failed if self._settings.reuse_processes else process.obstacle or self._in_process:
                 process.close()
             else:
@@ -368,6 +396,9 @@ class ObjectiveExecutor:
             message = trial.process.receive(min(min(deadline_s, trial.log.due_s) - monotonic(), LONGEST_WAIT_S))
             match message:
                 case Failed() | Failure():
+                    if self._settings.shares_process and isinstance(message, Failed) and message.device_error:
+                        assert isinstance(trial.process, FunctionProcess)
+                        trial.process.close()  # its CUDA context may be unusable
                     self._end(trial.number, stop=isinstance(trial.process, CommandProcess), failed=True)
                     return _to_failure(Cause.USER_ERROR, message) if isinstance(message, Failed) else message, True
                 case Returned(metrics, pruned):

@@ -5,6 +5,7 @@ import tracemalloc
 
 import pytest
 
+from ripieno.orchestrator.search.trials.kept_state import KeptState
 from ripieno.orchestrator.search.trials.objective_pickling import dump_bytes
 from ripieno.orchestrator.search.trials.objective_state import ObjectiveState
 
@@ -66,3 +67,32 @@ def test_large_data_is_not_copied_and_hides_no_variable():
         assert tracemalloc.get_traced_memory()[1] < 20_000_000
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.parametrize(("name", "source"), STATEFUL.items())
+def test_the_kept_value_reaches_a_copy_of_the_objective(name, source, tmp_path):
+    pickled = dump_bytes(define(source))
+    first, second = pickle.loads(pickled), define(source)
+    state, watcher = KeptState(first, is_optuna=True), ObjectiveState(second)
+    first(CONFIG)
+    assert state.save(tmp_path / "state", CONFIG)
+    assert not state.save(tmp_path / "state", CONFIG)
+    KeptState(second, is_optuna=True).restore(tmp_path / "state")
+    assert watcher.list_changes(CONFIG) == [name]
+
+
+@pytest.mark.parametrize(
+    ("source", "tracks_best"),
+    [
+        ("best = 0\ndef f(c):\n global best\n best = max(best, c['x'])", True),
+        ("low = float('inf')\ndef f(c):\n global low\n low = min(low, c['x'])", True),
+        ("log = {'low': 9.0}\ndef f(c):\n if c['x'] ** 2 < log['low']: log['low'] = c['x'] ** 2", True),
+        ("losses = [9.0]\ndef f(c):\n if c['x'] < min(losses): losses.append(c['x'] ** 2)", True),
+        ("steps = 0\ndef f(c):\n global steps\n while steps < 5: steps += 1", False),
+        ("x = np.ones(9)\ndef f(c):\n x[:] *= c['x']\n return c['x'] < 1", False),
+    ],
+)
+def test_a_function_of_a_configuration_has_state_only_if_it_tracks_a_best_score(source, tracks_best):
+    state = KeptState(objective := define(source), is_optuna=False)
+    objective(CONFIG)
+    assert bool(state.find_refusal(CONFIG)) == tracks_best
