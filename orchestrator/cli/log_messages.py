@@ -48,7 +48,7 @@ SENTENCES = {
     "code_copied_in_part": "{folder} has too much code, so the run keeps only {files} files and reads the others where "
     "they are. Start from the project's own folder",
     "code_withheld": "{reason}",
-    "code_not_recorded": "could not record the command's code",
+    "edits_not_used": "{files} changed since the run's code was recorded",
     "source_code_changed": "{files} changed since the training of {runs}",
     # files
     "values_not_moved": "weights that are not in use stay in memory, because the disk takes none ({error})",

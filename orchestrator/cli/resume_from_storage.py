@@ -11,7 +11,7 @@ from ripieno.orchestrator.spec import Spec, SpecInvalid
 
 
 def restore_for_resume(source: SpecInput, location: Location, folder: Path, name: str, seeds: int) -> Spec | None:
-    """Restore the runs to resume from the spec's storage. `folder` is that of the spec's file.
+    """Restore the runs to resume from the spec's storage, and use their code. `folder` is that of the spec's file.
 
     Returns:
         The spec if it is that of a stored run. It then gets no preflight checks, since the run's inputs may be gone.
@@ -22,18 +22,31 @@ def restore_for_resume(source: SpecInput, location: Location, folder: Path, name
         spec = check_statically(source)
     except SpecInvalid:  # reported with the other problems
         return None
-    if spec.storage is None:
-        return None
-    log_to_stderr("info")
-    activate_environment(spec, Path(spec.state))  # it may have the credentials
-    from ripieno.orchestrator.runs.replay.restore_backup import restore_if_newer
+    names = [name] if seeds == 1 else [f"{name}-{spec.seed + number}" for number in range(seeds)]
+    if spec.storage is not None:
+        log_to_stderr("info")
+        activate_environment(spec, Path(spec.state))  # it may have the credentials
+        from ripieno.orchestrator.runs.replay.restore_backup import restore_if_newer
 
-    for each in [name] if seeds == 1 else [f"{name}-{spec.seed + number}" for number in range(seeds)]:
-        restore_if_newer(spec, each, folder)
-    if seeds > 1 or not Path(spec.state, name).exists():
+        for each in names:
+            restore_if_newer(spec, each, folder)
+    if (first := Path(spec.state, names[0])).exists():
+        _use_earlier_code(first)
+    if spec.storage is None or seeds > 1 or not first.exists():
         return None
     from ripieno.orchestrator.runs.lifecycle.existing_run_detection import SpecMismatch, find_existing_run
 
     with suppress(SpecMismatch):  # the preflight checks may replace a value
         return spec if find_existing_run(spec, name, location.open_keys) else None
     return None
+
+
+def _use_earlier_code(folder: Path) -> None:
+    """The preflight checks must not import edits that the run will not use."""
+    from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+    from ripieno.orchestrator.runs.lifecycle.existing_run_detection import has_started
+    from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+    from ripieno.orchestrator.runtime.user_code.kept_code import adopt_earlier_code
+
+    if has_started(files := RunFolder(folder.resolve())):
+        adopt_earlier_code(files, read_run(files.path).started)

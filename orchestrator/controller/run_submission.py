@@ -20,7 +20,7 @@ from ripieno.orchestrator.controller.node_pools import get_resource_kind
 from ripieno.orchestrator.controller.resource_request import RunResources
 from ripieno.orchestrator.controller.run_queue import Entry, NameTaken, Queue, is_same_spec
 from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES
-from ripieno.orchestrator.engine.storage.code_copies import add_version, copy_folders
+from ripieno.orchestrator.engine.storage.code_copies import add_version, copy_folders, find_latest_version
 from ripieno.orchestrator.engine.storage.git_status import COMMIT_ENV
 from ripieno.orchestrator.engine.storage.private_working_directory import UNPACKED, PrivateDirectory
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
@@ -236,7 +236,10 @@ def make_secrets_environment(folder: Path, run: str) -> Mapping[str, str]:
 
 
 def copy_submission(folder: Path, source: str, target: str) -> None:
-    """Give a run that the controller itself queues the secrets of another. Raises OSError."""
+    """Give a run that the controller itself queues the secrets and the code of another. Raises OSError."""
+    code = get_submitted_code(folder, source)
+    if (version := find_latest_version(code)) is not None:
+        add_version(CodeCopy.read(version), get_submitted_code(folder, target), [code])
     _write_submission(folder, target, _read_submission(folder, source))
 
 

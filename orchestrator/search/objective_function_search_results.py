@@ -15,6 +15,7 @@ from ripieno.orchestrator.runtime.models.trial_table_rows import TRIALS, TrialRo
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.search.failed_leaders import find_failed_leaders, summarize_failed_leaders, tag_failed_leaders
 from ripieno.orchestrator.search.results.ended_trials import build_trial_run
+from ripieno.orchestrator.search.results.trial_file_delivery import deliver_trial_files
 from ripieno.orchestrator.search.strategy.objective_function_search import ObjectiveTrials
 from ripieno.orchestrator.search.strategy.search_limits import warn_of_failed_majority
 from ripieno.orchestrator.search.strategy.trial_records import Status, count_causes
@@ -25,7 +26,7 @@ from ripieno.orchestrator.search.trial_settings_and_results import (
     summarize_front,
 )
 from ripieno.orchestrator.search.trials.kept_state import STATE_FOLDER
-from ripieno.orchestrator.search.trials.shared_paths import describe_shared_paths
+from ripieno.orchestrator.search.trials.trial_files import FILES
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking.failure_tags import tag_failed_trials
 
@@ -89,8 +90,12 @@ def write_objective_results(finished: FinishedRun) -> Results:
         summary += _summarize_choice(rows, chosen, search.metric, trials_folder / str(chosen.trial))
         summary += _summarize_confirmation(strategy)
         summary += summarize_failed_leaders(leaders)
-    if shared := describe_shared_paths(trials_folder, str(Path.cwd())):
-        summary.append(("warning", shared))
+    if search.command and strategy.finished:
+        try:
+            deliver_trial_files(finished.files, Path.cwd(), best[0].trial if best and search.has_metric else None)
+        except OSError as error:
+            where = f"They are in trials/NUMBER/{FILES} in the run's folder"
+            summary.append(Warn.DELAYED.row(f"the trials' files cannot be copied to the project: {error}. {where}"))
     return Results(
         children,
         tags,

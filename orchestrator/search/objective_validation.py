@@ -50,7 +50,8 @@ SEARCH_KEYS = frozenset((
     "objective", "command", "space", "constraints", "method", "metric", "mode", "objectives", "trials", "epochs",
     "budget_s", "budget_steps", "budget_gpu_s", "patience", "max_failed_trials", "start_from", "known", "keep",
     "workers", "min_workers", "prefetch", "trial_resources", "extends", "enqueue", "inherited_trials",
-    "reuse_processes", "harmless_state", "fail_early", "optuna_sampler", "advisor", "confirm", *COMMAND_KEYS,
+    "reuse_processes", "harmless_state", "shared_files", "fail_early", "optuna_sampler", "advisor", "confirm",
+    *COMMAND_KEYS,
 ))
 # fmt: on
 """The keys that apply without a Task. All others must keep their defaults."""

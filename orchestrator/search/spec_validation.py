@@ -73,6 +73,8 @@ def validate_search(spec: Spec) -> Iterator[Violation]:
         if getattr(search, key) != Search.model_fields[key].default:
             target = "command" if key in COMMAND_KEYS else "objective"
             yield reject(("search", key), f"applies only to search.{target}, not to a Task. Remove it.")
+    if search.shared_files and not spec.federate:
+        yield reject(("search", "shared_files"), "applies only to a function, a command or a Flower app. Remove it.")
     if search.extends and search.confirm is None:
         why = "is null, but an earlier trial can win an extended search only by being retrained. Remove search.confirm."
         yield reject(("search", "confirm"), why, ("search", "extends"))

@@ -139,6 +139,7 @@ def _build_trials(spec: Spec) -> TrialSearch:
         stops=not isinstance(searcher, FullBudgetSearcher | Pbt),
         delivers_better_trial=behaviors.delivers_better_trial(spec.behavior),
         on_workers=spec.builds_on_workers,
+        shared_files=tuple(search.shared_files) if behaviors.refuses_shared_flower_files(spec.behavior) else None,
     )
     return TrialSearch(settings, adapt_searcher(searcher, len(settings.earlier)))
 

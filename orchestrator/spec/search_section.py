@@ -305,6 +305,11 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
         description="declare that neither another trial nor your script reads what a function's trial changes in "
         "global variables, closures or attributes. Such changes are then neither kept nor refused",
     )
+    shared_files: list[str] = Field(
+        default=[],
+        description="files, and folders with a final `/`, that several trials may write. They stay outside a trial's "
+        "own working directory",
+    )
     argument_style: Literal["options", "flags", "hydra"] = Field(
         default="options",
         description="how hyperparameters are appended to search.command. `options` gives --NAME=VALUE, `flags` also "

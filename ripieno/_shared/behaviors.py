@@ -446,6 +446,9 @@ delivers_better_trial = _since(8)
 fails_arbitrary_choice = _since(8)
 """An AutoHAS search fails if the scores that guided it were no better than chance."""
 
+refuses_shared_flower_files = _since(8)
+"""A comparison fails if several of its trials write one file."""
+
 converts_merge_sources = _since(8)
 """Before weights are merged, sources with other model arguments are converted to the merged model's."""
 

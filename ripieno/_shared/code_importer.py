@@ -3,6 +3,9 @@
 A copy is a folder with a manifest and one ZIP file for each copied folder. It is active while it is on `sys.path`, so
 it reaches every process that inherits the import path. A module gets its text from the copy, but keeps its original
 `__file__`, so that paths to data beside it stay valid. Modules that the copy lacks are imported as usual.
+
+A command's hooks in `run_logging/script_startup` import this file through a link, in a Python that may be older and
+lack Ripieno.
 """
 
 # ruff: noqa: PTH100, PTH112, PTH116, PTH118 (every import passes through here, and pathlib is slow)
@@ -15,15 +18,19 @@ import linecache
 import os
 import sys
 import zipfile
+import zlib
 from collections.abc import Callable, Mapping, Sequence
 from importlib.machinery import ExtensionFileLoader, ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import decode_source, spec_from_file_location
 from pathlib import Path
-from types import ModuleType
+from types import CodeType
 from typing import Any, NamedTuple
 
 COPY_SUFFIX = ".ripieno-sources"
 MANIFEST = "manifest.json"
+
+REWRITTEN = "RIPIENO_REWRITTEN"
+"""A variable with a folder that has a mark for each source file that a command has written itself."""
 
 
 class CopiedFolder(NamedTuple):
@@ -88,12 +95,14 @@ class SourceFiles:
                 raise OSError(f"{root.sha256}.zip, the run's copy of {root.path}, is damaged ({error})") from None
             for info in archive.infolist():
                 self._add(f"{root.path.rstrip('/')}/{info.filename}", (archive, info))
-        self.module_names = {path.rpartition("/")[2].removesuffix(".py") for path in (*self.members, *self.folders)}
+        self.module_names = {path.rpartition("/")[2].partition(".")[0] for path in (*self.members, *self.folders)}
 
     def read(self, file: str) -> bytes | None:
-        """Return a file's content, or None if the copy lacks it."""
+        """Return a file's content, or None if the copy lacks it or the command has written it since."""
         member = self.members.get(os.path.abspath(file)) or self.members.get(os.path.realpath(file))
-        return None if member is None else member[0].read(member[1])
+        if member is None or (REWRITTEN in os.environ and os.access(locate_mark(file), os.F_OK)):
+            return None
+        return member[0].read(member[1])
 
     def has_folder(self, folder: str) -> bool:
         return os.path.abspath(folder) in self.folders or os.path.realpath(folder) in self.folders
@@ -112,6 +121,16 @@ class SourceFiles:
         self.members[file] = member
         while (file := file.rpartition("/")[0]) and file not in self.folders:
             self.folders.add(file)
+
+
+def locate_mark(file: str) -> str:
+    """Return the path of a file's mark in the folder `REWRITTEN`."""
+    return f"{os.environ[REWRITTEN]}/{zlib.crc32(os.fsencode(os.path.realpath(file)))}"
+
+
+def cache_lines(file: str, source: bytes) -> None:
+    """Give a file's text to tracebacks, TorchScript and Triton. An entry without a time is never read again."""
+    linecache.cache[file] = (len(source), None, io.StringIO(decode_source(source)).readlines(), file)
 
 
 class CopyLoader(SourceFileLoader):
@@ -134,11 +153,10 @@ class CopyLoader(SourceFileLoader):
             raise OSError(f"{path} has changed")
         return stats
 
-    def exec_module(self, module: ModuleType) -> None:
-        # Tracebacks, TorchScript and Triton read the text from here. An entry without a time is never read again.
-        lines = io.StringIO(decode_source(self.source)).readlines()
-        linecache.cache[self.path] = (len(self.source), None, lines, self.path)
-        super().exec_module(module)
+    def get_code(self, fullname: str) -> CodeType | None:
+        code = super().get_code(fullname)
+        cache_lines(self.path, self.source)
+        return code
 
 
 class _CopyFinder:
@@ -215,6 +233,8 @@ def follow_import_path() -> None:
     if _finder.files is None or _finder.files.roots != read_manifest(copy):
         _finder.files = SourceFiles(CodeCopy.read(copy))
     if _finder not in sys.meta_path:
+        # A command's script that uses Ripieno has this file's finder already, under the link's name.
+        sys.meta_path[:] = [finder for finder in sys.meta_path if type(finder).__name__ != _CopyFinder.__name__]
         sys.meta_path.insert(sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else 0, _finder)
 
 

@@ -152,8 +152,8 @@ def read_versions(state, run, file):
 
 
 @pytest.mark.usefixtures("project")
-def test_runs_that_wait_keep_their_code_and_a_command_records_what_it_executes(state):
-    scripts = ["exit 9", "echo true >next; mv next fit.sh; exit 1", "true\n"]
+def test_runs_that_wait_keep_their_code(state):
+    scripts = ["echo submitted >>starts; test $(wc -l <starts) = 2", "exit 9"]
     write_files(Path.cwd(), {**edited_project.FILES, "fit.sh": scripts[0]})
     client = Client(state)
     gate = client.submit(describe("sh", "-c", "until test -e go; do sleep 0.1; done"))
@@ -166,7 +166,8 @@ def test_runs_that_wait_keep_their_code_and_a_command_records_what_it_executes(s
     assert (trained.status, client.wait(command).status) == ("done", "done"), trained.why
     loss = edited_project.compute_test_loss(ripieno.load(task, state=state))
     assert loss == pytest.approx(trained.outcome.metrics["test_loss"], rel=1e-4)
-    assert read_versions(state, command, "fit.sh") == scripts[1:]
+    assert read_versions(state, command, "fit.sh") == scripts[:1]
+    assert Path("starts").read_text().split() == ["submitted"] * 2
 
 
 @pytest.mark.soak

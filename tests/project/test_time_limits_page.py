@@ -26,7 +26,7 @@ ROWS = {
     "Healthy command": "gang_launch_and_restart.FAULTS_FORGOTTEN_S",
     "Objective's import": "function_process.LOAD_S",
     "Task's trial": "checkpointed_trial_training.MIN_TIMEOUT_S",
-    "Trial's checkpoint": "checkpoint_transfer.SILENCE_S",
+    "Trial's checkpoint": "file_transfer.SILENCE_S",
     "Objective's worker": "objective_function_search.WORKER_SLACK_S",
     "Optuna's database": "optuna_storage_views.OUTAGE_S",
     "Idle Tune searcher": "tune_advisor.MAX_IDLE_S",

@@ -4,8 +4,13 @@ import json
 import os
 import subprocess
 import sys
+from contextlib import suppress
+from functools import partial
 
+from ripieno._shared.run_logging.script_startup.ripieno_script_writes import WriteGuard
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.scripts.launch.script_hooks import HOOKS, add_script_hooks
+from ripieno.orchestrator.search.trials.trial_files import describe_guard
 
 SCRIPT = """
 import json, sys, types
@@ -24,21 +29,29 @@ print(json.dumps([events.count("sys.addaudithook"), written.list_paths(), Path("
 
 
 def run_python(folder, *arguments):
-    hooks = {"writes": {"file": str(folder / ".record"), "trial": 7, "own": []}}
-    environment = add_script_hooks({**os.environ, HOOKS: json.dumps(hooks)}, {})
+    """Return the output, and whether each of the files "out.txt", "a" and "b" has become the trial's."""
+    arguments_of = partial(describe_guard, RunFolder(folder / "run"), folder=str(folder), ignored=())
+    environment = add_script_hooks({**os.environ, HOOKS: json.dumps({"writes": arguments_of(7)})}, {})
     output = subprocess.check_output([sys.executable, *arguments], cwd=folder, env=environment)
-    return output, [json.loads(line) for line in (folder / ".record").read_text().splitlines()]
+    other = WriteGuard(**arguments_of(8))
+    claimed = []
+    for name in ("out.txt", "a", "b"):
+        (folder / name).touch()
+        with suppress(PermissionError):
+            other.claim(str(folder / name))
+        claimed.append(bool(other.take_conflict()))
+    return output, claimed
 
 
 def test_all_observers_use_the_hook_that_the_script_started_with(tmp_path):
-    output, recorded = run_python(tmp_path, "-c", SCRIPT)
+    output, claimed = run_python(tmp_path, "-c", SCRIPT)
     added_hooks, written, was_watched = json.loads(output)
     assert (added_hooks, written, was_watched) == (0, [str(tmp_path / "out.txt")], True)
-    assert [7, str(tmp_path / "out.txt")] in recorded
+    assert claimed == [True, False, False]
 
 
 def test_writes_are_recorded_in_a_python_without_ripieno(tmp_path):
-    _, recorded = run_python(
+    _, claimed = run_python(
         tmp_path, "-S", "-c", "import os, sitecustomize; open('a', 'w').close(); os.rename('a', 'b')"
     )
-    assert recorded == [[7, str(tmp_path / name)] for name in "ab"]
+    assert claimed == [False, True, True]

@@ -1,4 +1,4 @@
-"""Searched commands that use Hydra or W&B, or that write files."""
+"""Searched commands that use Hydra or W&B."""
 
 import json
 import sys
@@ -98,8 +98,8 @@ def test_each_hydra_trial_has_its_own_folder_unless_the_command_names_one():
     result = search([sys.executable, "app.py", "--config-name", "config"], space, **options)
     assert (result.best_folder / "model.txt").read_text() == "{'name': 'adam', 'rate': 2}"
     assert len(list(result.best_folder.parent.glob("*/.hydra/config.yaml"))) == 2
-    with pytest.warns(UserWarning, match="mine/model.txt"):
-        search([sys.executable, "app.py", "hydra.run.dir=mine"], space, **options)
+    search([sys.executable, "app.py", "hydra.run.dir=mine"], space, **options)
+    assert Path("mine/model.txt").read_text() == "{'name': 'adam', 'rate': 2}"
 
 
 def test_the_cause_of_a_failure_is_the_error_before_hydras_hint():
@@ -111,26 +111,6 @@ def test_the_cause_of_a_failure_is_the_error_before_hydras_hint():
 def test_a_program_with_hydras_argument_style_gets_only_its_hyperparameters():
     command = [sys.executable, "-c", "import sys; print('RIPIENO_METRICS', len(sys.argv))"]
     assert search(command, {"a": {"choice": [1]}}, metric="loss", method="grid", argument_style="hydra").best_value == 2
-
-
-@pytest.mark.filterwarnings("ignore:several trials")
-@pytest.mark.parametrize(
-    ("script", "is_shared"),
-    [
-        ("echo {a} > model.bin", True),
-        (f"{sys.executable} -c \"open('model' + '.bin', 'w')\"", True),
-        pytest.param(
-            f"{sys.executable} -c \"import torch; torch.save(1, 'model' + '.bin')\"", True, marks=pytest.mark.soak
-        ),
-        ("echo {a} >> model.bin; echo > model{a}.bin; echo > $RIPIENO_TRIAL_DIR/model.bin; echo > /dev/null", False),
-        (f"{sys.executable} -c \"open('model' + '.bin', 'a'); open('/dev/null', 'w'); open('.cache', 'w')\"", False),
-        ("mkdir -p wandb; echo > wandb/debug.log", False),
-    ],
-)
-def test_trials_that_overwrite_one_path_are_warned_of(script, is_shared):
-    command = ["sh", "-c", f"{script}; echo RIPIENO_METRICS {{a}}"]
-    result = search(command, {"a": {"choice": [1, 2]}}, metric="loss", method="grid")
-    assert ["model.bin" in text for text in list_warnings(result.outcome)] == [True] * is_shared
 
 
 @pytest.mark.slow

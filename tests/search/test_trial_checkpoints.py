@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from ripieno.cluster.log_streaming import OUTPUT_ENV
+from ripieno.cluster.log_streaming.file_transfer import Channel
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.tensor_store.saved_checkpoints import CheckpointReplaced, copy_saved_checkpoint
 from ripieno.orchestrator.errors import RunFailed
@@ -25,7 +26,7 @@ from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.search.strategy.objective_function_search import ObjectiveTrials
 from ripieno.orchestrator.search.trial_workers import describe_trial_workers
-from ripieno.orchestrator.search.trials.checkpoint_transfer import CheckpointClient, _Channel
+from ripieno.orchestrator.search.trials.checkpoint_transfer import CheckpointClient
 from ripieno.orchestrator.spec import Spec
 from ripieno.testing.local_launcher import LocalProcesses
 from tests.search.test_objective_processes import open_pool
@@ -212,7 +213,7 @@ def test_a_run_that_fails_beside_a_new_checkpoint_resumes_from_a_stored_one(monk
 
 @pytest.mark.soak
 def test_a_trial_whose_worker_is_killed_during_a_transfer_repeats_one_step(tmp_path, monkeypatch):
-    receive = _Channel.receive_files
+    receive = Channel.receive_files
     transfers = count(1)
 
     def receive_and_kill(channel, folder):
@@ -223,6 +224,6 @@ def test_a_trial_whose_worker_is_killed_during_a_transfer_repeats_one_step(tmp_p
             os.kill(worker, signal.SIGKILL)
             receive(channel, folder)  # as if more files were due
 
-    monkeypatch.setattr(_Channel, "receive_files", receive_and_kill)
+    monkeypatch.setattr(Channel, "receive_files", receive_and_kill)
     assert_is_done(start(make_spec(), open_pool=open_pool_with(str(tmp_path / "elsewhere")), name="a"))
     assert sorted(note["step"] for note in read_notes(Path())) == [1, 2, 3, 4, 4, 5, 6, 7, 8, 9]

@@ -223,7 +223,15 @@ NOT_VARIED = {
     *("compile", "tf32", "activation_checkpointing", "profile"),  # see tests/trainers/test_compute_options.py
     *("sparse", "watch"),  # see tests/train/test_step_hooks.py
     *("objective", "command", "trial_resources"),  # without a task
-    *("reuse_processes", "harmless_state", "argument_style", "processes", "grace_s", "wandb"),  # likewise
+    *(
+        "reuse_processes",
+        "harmless_state",
+        "shared_files",
+        "argument_style",
+        "processes",
+        "grace_s",
+        "wandb",
+    ),  # likewise
     *("extends", "inherited_trials", "optuna_sampler", "advisor"),  # see tests/search/test_search_api.py
     *("weighting", "client_state", "target"),  # see tests/search/test_federated_experiments.py
     "balance",  # needs leases; see tests/train/test_balanced_tasks_simulation.py

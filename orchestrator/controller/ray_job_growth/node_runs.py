@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from math import inf
+from shutil import rmtree
 from typing import Any
 
 from ripieno._shared.behaviors import BEHAVIOR
@@ -12,7 +13,12 @@ from ripieno.orchestrator.controller.node_pools import make_pool_name, parse_poo
 from ripieno.orchestrator.controller.ray_job_growth.node_sizes import NodeSize
 from ripieno.orchestrator.controller.resource_request import compute_run_resources
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
-from ripieno.orchestrator.controller.run_submission import copy_submission, get_submission_path, locate_code
+from ripieno.orchestrator.controller.run_submission import (
+    copy_submission,
+    get_submission_path,
+    get_submitted_code,
+    locate_code,
+)
 from ripieno.orchestrator.runs.client.run_status import DesiredState, Status
 from ripieno.orchestrator.scripts.ray_jobs.job_report import Demand
 from ripieno.orchestrator.spec import Spec
@@ -64,6 +70,7 @@ def withdraw(queue: Queue, entry: Entry, now_s: float) -> None:
         queue.change(entry.run, status=Status.CANCELLED)
         with queue.remove_on_success(entry.run):
             get_submission_path(queue.folder, entry.run).unlink(missing_ok=True)
+            rmtree(get_submitted_code(queue.folder, entry.run), ignore_errors=True)
 
 
 def _build_spec(job: Entry, selector: str, size: NodeSize, *, fixed: bool) -> dict[str, Any]:

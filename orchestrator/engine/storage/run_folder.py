@@ -116,9 +116,24 @@ class RunFolder:
         """A search's trials so far; see `trial_log`."""
         return self.path / "trials.records"
 
+    @property
+    def trials(self) -> Path:
+        """A folder for each trial of a function or command."""
+        return self.path / "trials"
+
+    @property
+    def work(self) -> Path:
+        """The working copies of a running command or its trials, and files on their way from a node."""
+        return self.path / ".work"
+
+    @property
+    def replaced(self) -> Path:
+        """The project's earlier files, where outputs from a trial or another node have taken their place."""
+        return self.path / "replaced"
+
     def locate_trial_checkpoint(self, trial: int) -> Path:
         """Return the folder with the last checkpoint that one of a function's best trials reported."""
-        return self.path / "trials" / str(trial) / "last_checkpoint"
+        return self.trials / str(trial) / "last_checkpoint"
 
     @property
     def model(self) -> Path:

@@ -42,7 +42,10 @@ class FolderTooLarge(BadInput):
 
 
 def pack_code(working_folder: str, paths: Sequence[str]) -> Mapping[str, bytes | str]:
-    """Pack the run's top-level code folders for nodes that cannot access them. A failure is stored as its message."""
+    """Pack the run's top-level code folders for nodes that cannot access them. A failure is stored as its message.
+
+    The working directory comes first, since a node enters the first folder that it lacks.
+    """
     folders = sorted({folder for folder in (working_folder, *paths) if Path(folder).is_dir()})
     tasks = [folder for folder in folders if Path(folder).parent.name == SCRIPT_TASKS]  # packages omit state folders
     separate = [
@@ -51,7 +54,7 @@ def pack_code(working_folder: str, paths: Sequence[str]) -> Mapping[str, bytes |
         if folder not in tasks and not any(Path(folder).is_relative_to(other) for other in folders if other != folder)
     ]
     found: dict[str, bytes | str] = {}
-    for folder in (*separate, *tasks):
+    for folder in dict.fromkeys((*({working_folder} & {*folders}), *separate, *tasks)):
         try:
             private = None if folder in tasks else PrivateDirectory.find(folder)
             if private:  # the upload itself, whatever the run has written since

@@ -52,8 +52,8 @@ from ripieno.orchestrator.runtime.user_code.callback_api import Callback
 from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.runtime.workers.work_item_execution import classify_error
 from ripieno.orchestrator.runtime.workers.worker_process_setup import GPU
-from ripieno.orchestrator.scripts.launch.environment import CommandSettings, build_environments, expand_arguments
-from ripieno.orchestrator.scripts.launch.script_hooks import add_script_hooks
+from ripieno.orchestrator.scripts.launch.environment import CommandSettings, build_environments
+from ripieno.orchestrator.scripts.launch.working_folder import prepare_launch
 from ripieno.orchestrator.search.trials.search_trial_worker import make_debug_executor
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import preview_stage
@@ -250,12 +250,12 @@ def make_command_executor(started: Started, spec: Spec, stopped: Callable[[], bo
             with socket.create_server((LOOPBACK, 0)) as listener:
                 return {}, {"port": listener.getsockname()[1]}
         (environment,) = build_environments(settings, work.params, LOOPBACK).values()
-        environment = add_script_hooks(environment, settings.tracking)
-        arguments = expand_arguments(settings)
         try:
-            code = subprocess.run(arguments, env=environment, check=False).returncode
+            with prepare_launch(settings) as launch:
+                environment = launch.complete(environment, settings.tracking)
+                code = subprocess.run(launch.arguments, env=environment, cwd=launch.folder, check=False).returncode
         except OSError as error:
-            message = f"the program {arguments[0]!r} cannot be started: {error.strerror}"
+            message = f"the program {settings.args[0]!r} cannot be started: {error.strerror or error}"
             raise WorkFailed(Failure(Cause.UNFIT, message)) from None
         if code:
             cause = Cause.PREEMPTED if stopped() else Cause.USER_ERROR

@@ -25,6 +25,7 @@ from ripieno.orchestrator.runs.client.script_access import make_script_variables
 from ripieno.orchestrator.runs.location.mlflow_settings import ENCLOSING_RUN_VARIABLE
 from ripieno.orchestrator.runs.replay.parent_runs import make_parent_variables
 from ripieno.orchestrator.runtime.result_files.run_id_file import wait_for_run_id
+from ripieno.orchestrator.runtime.user_code.working_directory import locate_working_directory
 from ripieno.orchestrator.runtime.workers.resource_reservations import get_worker_resources
 from ripieno.orchestrator.scripts.launch.autosave_channel import AutosaveSettings
 from ripieno.orchestrator.scripts.launch.environment import (
@@ -35,6 +36,7 @@ from ripieno.orchestrator.scripts.launch.environment import (
 )
 from ripieno.orchestrator.scripts.launch.external_program_worker import ENTRY
 from ripieno.orchestrator.scripts.launch.ray_job_settings import RayJobSettings
+from ripieno.orchestrator.scripts.launch.returned_outputs import OutputReceiver
 from ripieno.orchestrator.scripts.ray_jobs.job_report import load_own_report
 from ripieno.orchestrator.search.trial_workers import describe_trial_workers
 from ripieno.orchestrator.spec import Spec
@@ -71,7 +73,8 @@ def describe_command_members(
         retries=command.retries,
         threads=spec.threads,
         seed=spec.seed,
-        folder=started.folder,
+        folder=locate_working_directory(started),
+        run_folder=str(files.path),
         checkpoints=checkpoints,
         tracking={},  # sent with each start, so that the workers can start while the MLflow run is created
         rank_variables=command.rank_variables,
@@ -103,6 +106,11 @@ def describe_command_members(
         )
         for number, node in enumerate(nodes)
     ]
+
+
+def receive_outputs(started: Started, spec: Spec, files: RunFolder) -> OutputReceiver:
+    """Return the receiver of the files from nodes that lack the run's folders."""
+    return OutputReceiver(files, locate_working_directory(started), locate_checkpoints(spec.storage, files))
 
 
 def remove_autosaves(spec: Spec, files: RunFolder) -> None:

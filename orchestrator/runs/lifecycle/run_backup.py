@@ -243,7 +243,7 @@ class _Uploader(Backup):
         """Link the journal, and then the files that it may refer to. Yield the names of the latter."""
         root, pinned = self._files.path, self._pinned.path
         rmtree(pinned, ignore_errors=True)
-        local = (self._files.backup, self._files.resubmission, self._files.spilled)
+        local = (self._files.backup, self._files.resubmission, self._files.spilled, self._files.work)
         own = (PINNED, "journal", *(path.name for path in local), *self._direct)
         names = []
         try:

@@ -39,10 +39,13 @@ from ripieno.orchestrator.runs.lifecycle.checkpoint_freeing import (
 )
 from ripieno.orchestrator.runs.lifecycle.checkpoint_writing import CheckpointFiles, ModelWriter
 from ripieno.orchestrator.runs.lifecycle.choice_threads import attach_choice_threads
-from ripieno.orchestrator.runs.lifecycle.command_code_watch import CommandCodeWatch
 from ripieno.orchestrator.runs.lifecycle.engine_event_loop import Engine, freeze_gc, reconcile, run_now
 from ripieno.orchestrator.runs.lifecycle.existing_run_detection import clean_up_failed_start
-from ripieno.orchestrator.runs.lifecycle.external_program_launch import make_tracking_variables, remove_autosaves
+from ripieno.orchestrator.runs.lifecycle.external_program_launch import (
+    make_tracking_variables,
+    receive_outputs,
+    remove_autosaves,
+)
 from ripieno.orchestrator.runs.lifecycle.final_artifacts import (
     finish_failed_run,
     write_model,
@@ -172,7 +175,7 @@ def start(
     with (
         clean_up_failed_start(files),
         closing(FileJournal(files.journal, files.run)) as journal,
-        keep_new_code(files, runs_in_place=spec.runs_command),
+        keep_new_code(files),
     ):
         started = build_start_record(spec, files.run, parent, gpu)
         with (
@@ -225,7 +228,7 @@ def resume(
         if (outcome := get_done_outcome(last, files)) is not None:
             return complete_done_run(recorded, journal, outcome, stop or bool)
         is_trained = isinstance(last, Ended) and last.outcome == "done"  # new code would not fit its weights
-        use_code = use_run_code if is_trained else partial(keep_resumed_code, runs_in_place=recorded.spec.runs_command)
+        use_code = use_run_code if is_trained else keep_resumed_code
         with use_original_directory(started), use_code(files, started):
             spec = parse_stored(started.spec)
             spec = spec.resume_with(resources or spec.resources).model_copy(update={"state": str(files.state)})
@@ -288,7 +291,8 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
     memory = MemoryMonitor(
         hooks.fork_server.name if hooks.fork_server else None, get_shared_memory_path(run.files.path)
     )
-    with memory, RunOutput(run.files, serve_checkpoints(run)) as output, ExitStack() as workers:
+    output = RunOutput(run.files, serve_checkpoints(run), receive_outputs(run.started, run.spec, run.files))
+    with memory, output, ExitStack() as workers:
         release = partial(release_workers, workers, hooks.report_release, run.started)
         for notice in run.verb.notices(run.spec):
             emit_declared(notice)
@@ -319,8 +323,6 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             watching[:0] = record_validations(run.spec, core.strategy, output.add_record)
             watching += data_watch
             watching.append(CheckpointFiles(run, core.strategy, writer, callbacks.report_checkpoint))
-            if run.spec.runs_command:
-                watching.append(CommandCodeWatch(run.files, run.started.folder))
             if isinstance(pool, RemotePool) and follows_demand(run.spec):
                 watching.insert(0, DemandPublisher(core, partial(setattr, pool, "demand")))
             if (

@@ -10,9 +10,10 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from threading import Event, Lock, Thread
-from typing import IO, Self
+from typing import IO, Any, Self
 
 from ripieno.cluster.log_streaming import OUTPUT_ENV
+from ripieno.cluster.log_streaming.file_transfer import Channel, serve_transfer
 from ripieno.cluster.log_streaming.log_receiver import OutputServer
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.cluster.text_sanitizing import sanitize_text
@@ -21,6 +22,8 @@ from ripieno.orchestrator.engine.storage.stdout_log_files import FIRST, OutputLo
 from ripieno.orchestrator.engine.storage.user_logged_data import UserLog
 from ripieno.orchestrator.runs.terminal.worker_output_filter import ENGINE_LOG, TERMINAL, OutputEcho
 from ripieno.orchestrator.runtime.workers.output_capture import offer_output_environment
+from ripieno.orchestrator.scripts.launch import returned_outputs
+from ripieno.orchestrator.scripts.launch.returned_outputs import OutputReceiver
 from ripieno.orchestrator.scripts.ray_jobs.job_report import REPORT_FIELD, save_own_report
 from ripieno.orchestrator.search.trials.checkpoint_transfer import CheckpointServer
 
@@ -31,10 +34,13 @@ class RunOutput:
     """A context that stores what a run's processes print and log in its folder, and shows their lines. Thread-safe.
 
     Leave it after those processes have ended, so that their last lines are included. Its connections also carry the
-    requests of trials to `checkpoints`.
+    requests of trials to `checkpoints`, and a command's files to `outputs`.
     """
 
-    def __init__(self, files: RunFolder, checkpoints: CheckpointServer | None = None) -> None:
+    def __init__(
+        self, files: RunFolder, checkpoints: CheckpointServer | None = None, outputs: OutputReceiver | None = None
+    ) -> None:
+        self._outputs = outputs
         self._checkpoints = checkpoints or CheckpointServer(files.values)
         self._run = files.run
         self._log, self._user_log = OutputLog(files.path), UserLog(files.path)
@@ -83,7 +89,14 @@ class RunOutput:
             self.add_lines(source, [sanitize_text(f"[a logged item could not be stored: {error}]")])
 
     def serve_transfer(self, request: bytes, connection: socket.socket, stream: IO[bytes]) -> None:
-        self._checkpoints.serve(request, connection, stream)
+        serve_transfer(request, connection, stream, self._answer)
+
+    def _answer(self, request: Any, channel: Channel) -> None:
+        match request:
+            case [returned_outputs.OUTPUTS, str(place)] if self._outputs is not None:
+                self._outputs.receive(place, channel)
+            case _:
+                self._checkpoints.answer(request, channel)
 
     def _tick(self) -> None:
         while not self._closing.wait(TICK_S):

@@ -9,9 +9,9 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from contextvars import ContextVar
 from pathlib import Path
 
-import structlog
-
 from ripieno._shared.code_importer import CodeCopy, follow_import_path, get_active_copy, get_active_files, read_manifest
+from ripieno._shared.warning_kinds import Warn
+from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.cluster.scratch_folders import make_scratch_folder
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.storage.code_copies import (
@@ -38,7 +38,8 @@ from ripieno.orchestrator.runtime.user_code.stale_modules import hide_stale_modu
 MAX_FILES_SHOWN = 5
 
 _start: ContextVar[ExitStack | None] = ContextVar("start", default=None)
-_log = structlog.get_logger()
+_present: ContextVar[Path | None] = ContextVar("present", default=None)
+"""The copy that `freeze_code` has made of the project, if nobody had submitted one."""
 
 
 @contextmanager
@@ -48,6 +49,8 @@ def freeze_code() -> Iterator[None]:
         if get_active_copy() is None:
             has_other_projects = stack.enter_context(prefer_own_folders())
             stack.enter_context(_use_scratch_copy(_copy_project(), list_user_folders() if has_other_projects else ()))
+            if ENGINE_VARIABLE not in os.environ:  # a controller's engine starts in the files that were uploaded
+                stack.callback(_present.reset, _present.set(get_active_copy()))
         stack.callback(_start.reset, _start.set(stack))
         yield
 
@@ -63,43 +66,49 @@ def adopt_run_code(files: RunFolder, started: Started) -> None:
     stack.enter_context(use_run_code(files, started))
 
 
-def keep_new_code(files: RunFolder, *, runs_in_place: bool = False) -> AbstractContextManager[None]:
-    """Store the code of a new run in its folder, and use that copy.
+def adopt_earlier_code(files: RunFolder, started: Started) -> None:
+    """Use the code of a run that a repeated start continues, unless this start was submitted with its own."""
+    if (present := _present.get()) is None or (previous := find_latest_version(files.code)) is None:
+        return
+    if not _has_moved(started) and (changed := list_changed_files(read_copy(previous), CodeCopy.read(present))):
+        so = f"the run keeps its own code. For the present files, use `ripieno resume {files.run}`"
+        Warn.UNUSED.emit("edits_not_used", files=name_files(changed, started.folder), so=so)
+    adopt_run_code(files, started)
 
-    Args:
-        runs_in_place: The run's command executes the project's present files, so those are stored.
-    """
-    copy = _copy_project()
-    version = store_version(_copy_again(copy) if runs_in_place else copy, files)
-    if runs_in_place and (submitted := get_active_copy()):
-        report_changes(submitted, version, str(Path.cwd()))
+
+def keep_new_code(files: RunFolder) -> AbstractContextManager[None]:
+    """Store the code of a new run in its folder, and use that copy."""
+    version = store_version(_copy_project(), files)
     if script := getattr(sys.modules.get("__main__"), "__file__", None):
         files.script.write_bytes(os.fsencode(Path(script).resolve()))
     return use_copy(version)
 
 
-def keep_resumed_code(
-    files: RunFolder, started: Started, *, runs_in_place: bool = False
-) -> AbstractContextManager[None]:
-    """Use the submitted copy or else the project's present files, and store them if they are a new version.
+def keep_resumed_code(files: RunFolder, started: Started) -> AbstractContextManager[None]:
+    """Choose the code of a resumed run, and store it if it is a new version.
+
+    A repeated start, as after Slurm's requeue, keeps the run's code. A controller's start has the submitted copy. Only
+    an explicit resume has neither, and takes the project's present files.
 
     A folder that has been deleted is taken from the previous version. Raises CodeDamaged.
     """
     previous = find_latest_version(files.code)
     folders = [started.folder, *started.paths]
     has_moved = _has_moved(started)
-    copy = _complete_active_copy([_move_here(folder, started) for folder in folders] if has_moved else folders)
-    if runs_in_place:
-        copy = _copy_again(copy)
-    elif previous is not None and not has_moved:
+    is_repeated = previous is not None and _present.get() is not None
+    if is_repeated and has_moved:
+        return use_run_code(files, started)
+    folders = [_move_here(folder, started) for folder in folders] if has_moved else folders
+    copy = CodeCopy() if is_repeated else _complete_active_copy(folders)
+    if previous is not None and not has_moved:
         earlier = read_copy(previous)
         deleted = tuple(folder for folder in earlier.folders if not os.path.lexists(folder.path))
-        copy = copy.extend(earlier._replace(folders=deleted))
+        copy = earlier if is_repeated else copy.extend(earlier._replace(folders=deleted))
         if withheld := describe_withheld_files(earlier._replace(folders=deleted), started):
             raise BadInput(f"{withheld}.")
     version = store_version(copy, files)
     if previous is not None and version != previous and not has_moved:
-        report_changes(previous, version, started.folder, [name for name, _ in started.sources])
+        _report_changes(previous, version, started.folder, [name for name, _ in started.sources])
     return use_copy(version)
 
 
@@ -149,12 +158,12 @@ def store_version(copy: CodeCopy, files: RunFolder) -> Path:
     return add_version(copy, files.code.absolute(), [*([active.parent] if active and is_stored else []), *runs])
 
 
-def report_changes(previous: Path, version: Path, folder: str, task_files: Sequence[str] = ()) -> None:
+def _report_changes(previous: Path, version: Path, folder: str, task_files: Sequence[str] = ()) -> None:
     """Say which files differ in a run's new version. For the `task_files`, the restore of the run says so."""
     changed = list_changed_files(CodeCopy.read(previous), CodeCopy.read(version))
     reported = tuple(f"/{name}" for name in task_files)
     if others := [file for file in changed if not file.endswith(reported)]:
-        _log.warning("code_changed", files=name_files(others, folder), version=int(version.stem))
+        Warn.AS_WRITTEN.emit("code_changed", files=name_files(others, folder), version=int(version.stem))
 
 
 def describe_withheld_files(copy: CodeCopy, started: Started) -> str:
@@ -189,10 +198,6 @@ def _use_scratch_copy(copy: CodeCopy, paths: Sequence[str] = ()) -> Iterator[Non
 
 def _copy_project() -> CodeCopy:
     return _complete_active_copy([str(Path.cwd()), *list_user_folders()])
-
-
-def _copy_again(copy: CodeCopy) -> CodeCopy:
-    return copy_folders(folder.path for folder in copy.folders)
 
 
 def _complete_active_copy(folders: Iterable[str]) -> CodeCopy:

@@ -7,15 +7,13 @@ from collections.abc import Iterator
 from contextlib import chdir, contextmanager, suppress
 from pathlib import Path
 
-import structlog
-
 from ripieno._shared.run_logging import contain_logging
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.trainers.user_code_exit_guard import intercept_exits, is_shutdown_request
 
 _user_directories: dict[Path, Path] = {}
 """The working directory that user code last used, keyed by the caller's working directory."""
-_log = structlog.get_logger()
 
 
 @contextmanager
@@ -52,7 +50,11 @@ def use_original_directory(started: Started) -> Iterator[None]:
         with chdir(started.folder):
             yield
     else:
-        _log.warning(
-            "working_directory_gone", folder=started.folder, so="relative paths resolve against the current directory"
-        )
+        so = "relative paths resolve against the current directory"
+        Warn.AS_WRITTEN.emit("working_directory_gone", folder=started.folder, so=so)
         yield
+
+
+def locate_working_directory(started: Started) -> str:
+    """Return the folder that `use_original_directory` leaves an engine in."""
+    return started.folder if Path(started.folder).is_dir() else str(Path.cwd())

@@ -6,7 +6,6 @@ import json
 import os
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Any
 
 from ripieno._shared.run_logging.script_startup.ripieno_audit_hook import add_file_listener
 from ripieno._shared.run_logging.script_startup.ripieno_script_writes import WriteRecorder
@@ -23,10 +22,10 @@ class WrittenFiles:
     def __init__(self) -> None:
         with TemporaryFile() as file:  # conda's Python has no `os.memfd_create`
             self._record = Path(f"/proc/self/fd/{os.dup(file.fileno())}")
-        self._recorder = WriteRecorder(str(self._record), 0, ())
+        self._recorder = WriteRecorder(str(self._record))
         self._taken_bytes = 0
         self._recorder.wrap_torch_save()
-        add_file_listener(self._audit)
+        add_file_listener(self._recorder.audit)
 
     def list_paths(self) -> list[str]:
         """Return the real paths of those files that still exist."""
@@ -40,15 +39,9 @@ class WrittenFiles:
         self._taken_bytes += lines.rfind(b"\n") + 1
         return _find_files(lines)
 
-    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "sqlite3.connect" or (event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR)):
-            self._recorder.record(arguments[0])
-        else:
-            self._recorder.audit(event, arguments)
-
 
 def _find_files(lines: bytes) -> list[str]:
-    paths = {Path(json.loads(line)[1]).resolve() for line in lines.split(b"\n")[:-1]}
+    paths = {Path(json.loads(line)).resolve() for line in lines.split(b"\n")[:-1]}
     return sorted(str(path) for path in paths if path.is_file())
 
 

@@ -33,6 +33,7 @@ from ripieno.orchestrator.engine.worker_pools.federated_result_checks import Ins
 from ripieno.orchestrator.engine.worker_pools.latency_models import Pareto
 from ripieno.orchestrator.engine.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.errors import NoPlace
+from ripieno.orchestrator.runtime.user_code.working_directory import locate_working_directory
 from ripieno.orchestrator.runtime.workers.aggregator_process import ENTRY as AGGREGATOR_ENTRY
 from ripieno.orchestrator.runtime.workers.federated_server_settings import build_site_settings, describe_listen_error
 from ripieno.orchestrator.runtime.workers.output_capture import get_output_environment
@@ -90,7 +91,8 @@ def make_ray_pool_opener(
             is_remote_command = spec.command and host and prestart.address and has_other_hosts(prestart.address)
             existing = None if is_remote_command else prestart.fork_server
             fork_server = select_fork_server(existing, spec, started.hash_seed)
-            code = pack_code(started.folder, started.paths) if host else {}
+            folder = locate_working_directory(started) if spec.runs_command else started.folder
+            code = pack_code(folder, started.paths) if host else {}
             options = prestart.address, fork_server, code, should_wait, spec.resources.placement
             if (channel := get_grant_channel()) is not None:
                 granted = GrantedRayLauncher(channel, *options, start_limit_s=spec.times.patience_s)

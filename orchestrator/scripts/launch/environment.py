@@ -2,29 +2,31 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from tempfile import gettempdir
 from typing import Any
 
 import msgspec
 
-from ripieno._shared.code_importer import is_copy
+from ripieno._shared.code_importer import REWRITTEN, is_copy
 from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.gpu_visibility import read_visible_gpus
 from ripieno.cluster.log_streaming.log_sender import OUTPUT_ENV, SOURCE_ENV
 from ripieno.cluster.peer_host_connections import PEER_HOSTS_ENV, find_interface
 from ripieno.cluster.runtime_environment import ENVIRONMENT_ENV, SCRIPT_VARIABLE, SUBMITTED_VARIABLE, build_search_path
+from ripieno.cluster.scratch_folders import make_scratch_folder
 from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.orchestrator.engine.storage.run_folder import AUTOSAVE_PART, RunFolder, locate_command_checkpoints
 from ripieno.orchestrator.runtime.user_code import import_path
 from ripieno.orchestrator.scripts.launch.arguments import build_arguments
 from ripieno.orchestrator.scripts.launch.autosave_channel import AUTOSAVE, AutosaveSettings
 from ripieno.orchestrator.scripts.launch.ray_job_settings import RayJobSettings
+from ripieno.orchestrator.scripts.launch.returned_outputs import CHECKPOINTS, PROJECT, TRIALS
 from ripieno.orchestrator.scripts.launch.script_hooks import HOOKS
 
 ENGINE_FILE, PROCESS_TOKEN = "RIPIENO_ENGINE_FILE", "RIPIENO_PROCESS"
@@ -42,6 +44,7 @@ INTERNAL_VARIABLES = (
     AUTOSAVE,
     REPLACEMENT,
     HOOKS,
+    REWRITTEN,
     FORK_SERVER_ENV,
     PEER_HOSTS_ENV,
     "RIPIENO_ENGINE_OF",
@@ -56,6 +59,9 @@ INTERNAL_VARIABLES = (
 MLFLOW_VARIABLES = ("MLFLOW_TRACKING_URI", "MLFLOW_RUN_ID", "MLFLOW_EXPERIMENT_NAME", "MLFLOW_EXPERIMENT_ID")
 SQLITE = "sqlite:///"
 
+_local_folders = ExitStack()
+atexit.register(_local_folders.close)
+
 
 class CommandSettings(msgspec.Struct, frozen=True):
     """The settings of one node. They include the run's secret, and may include MLflow's password.
@@ -63,7 +69,8 @@ class CommandSettings(msgspec.Struct, frozen=True):
     Attributes:
         ranks: Ranks on each node.
         launches: The program starts the ranks itself, so it runs once on each node.
-        folder: The working directory, if it exists on the node.
+        folder: The working directory. `prepare_node` sets it to the node's copy if the node lacks it.
+        run_folder: The run's folder, or after `prepare_node` the node's substitute for it.
         checkpoints: Path or URI of the checkpoint folder.
         tracking: MLflow's variables; empty if tracking is off.
         checkpoint_uri: The object store's folder, if `checkpoints` is a local copy of it.
@@ -72,6 +79,9 @@ class CommandSettings(msgspec.Struct, frozen=True):
         variables: A trial's own variables, or a command's credential and its parents' folders.
         is_elastic: Fewer than `nodes` may run. MASTER_ADDR is then unset, so that PyTorch fails instead of waiting.
         ray: Each node runs Ray instead, and `args` is the entry point of its job.
+        returned: The engine's place for each of the node's folders whose files must be sent there.
+        work, trial_files: For a trial, the root of its working copy, and the folder that gets what it writes there.
+        shared_files: See `search.shared_files`.
     """
 
     endpoint: SessionCredentials
@@ -84,6 +94,7 @@ class CommandSettings(msgspec.Struct, frozen=True):
     threads: int
     seed: int
     folder: str
+    run_folder: str
     checkpoints: str
     tracking: Mapping[str, str]
     checkpoint_uri: str = ""
@@ -95,6 +106,10 @@ class CommandSettings(msgspec.Struct, frozen=True):
     is_elastic: bool = False
     autosave: AutosaveSettings | None = None
     ray: RayJobSettings | None = None
+    returned: Mapping[str, str] = {}
+    work: str = ""
+    trial_files: str = ""
+    shared_files: Sequence[str] = ()
 
 
 def locate_checkpoints(storage: str | None, files: RunFolder) -> str:
@@ -110,30 +125,50 @@ def locate_autosaves(storage: str | None, files: RunFolder) -> str:
 
 
 def prepare_node(settings: CommandSettings) -> CommandSettings:
-    """Enter the working directory and create the checkpoint folder. Warn about files that this node cannot reach."""
-    if Path(settings.folder).is_dir():
-        os.chdir(settings.folder)
-    else:
-        print(
-            f"warning: this node cannot reach {settings.folder}, so the command runs in a temporary copy, and files "
-            "that it writes to relative paths are not kept. Write them to {checkpoint_dir}.",
-            file=sys.stderr,
-        )
+    """Enter the working directory and create the checkpoint folder. Find substitutes for missing folders."""
+    files, returned = enter_project(settings.folder, settings.run_folder)
     checkpoints = settings.checkpoints.removeprefix("file://")
     if "://" not in checkpoints:
         try:
             Path(checkpoints).mkdir(exist_ok=True)
         except OSError as error:
-            local = Path(gettempdir(), f"ripieno-checkpoints-{settings.endpoint.run}-{os.getpid()}")
             _warn(
                 Warn.SLOWER,
-                f"this node cannot reach {checkpoints} ({error.strerror}), so its checkpoints go to {local} and do "
-                "not survive a preemption. Point the spec key `state` or `storage` to a file system that all nodes "
-                "share.",
+                f"this node cannot reach {checkpoints} ({error.strerror}), so it starts without earlier checkpoints, "
+                "and its own are copied there when the command exits. Point the spec key `state` or `storage` to a "
+                "file system that all nodes share.",
             )
-            local.mkdir(mode=0o700, exist_ok=True)
-            checkpoints = str(local)
-    return set_tracking(msgspec.structs.replace(settings, checkpoints=checkpoints), settings.tracking)
+            checkpoints = str(_make_local_folder())
+            returned[checkpoints] = CHECKPOINTS
+    settings = msgspec.structs.replace(
+        settings,
+        folder=str(Path.cwd()),
+        run_folder=str(files.path),
+        checkpoints=checkpoints,
+        returned=returned,
+    )
+    return set_tracking(settings, settings.tracking)
+
+
+def enter_project(folder: str, run_folder: str) -> tuple[RunFolder, dict[str, str]]:
+    """Change to this node's working directory. Return its folder for the run, and `CommandSettings.returned`.
+
+    A node may have a folder of its own at the project's path. That shows if the run's folder is missing within it.
+    """
+    has_project, has_run = Path(folder).is_dir(), Path(run_folder).is_dir()
+    if has_project:  # otherwise the launcher has entered a copy
+        os.chdir(folder)
+    is_shared = has_project and (has_run or not Path(run_folder).is_relative_to(folder))
+    returned = {} if is_shared else {str(Path.cwd()): PROJECT}
+    if has_run:
+        return RunFolder(Path(run_folder)), returned
+    files = RunFolder(_make_local_folder())
+    return files, returned | {str(files.trials): TRIALS}
+
+
+def _make_local_folder() -> Path:
+    """Return a new folder that lasts as long as this worker."""
+    return _local_folders.enter_context(make_scratch_folder())
 
 
 def set_tracking(settings: CommandSettings, tracking: Mapping[str, str]) -> CommandSettings:

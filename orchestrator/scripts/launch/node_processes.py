@@ -10,7 +10,7 @@ import signal
 import socket
 from collections import Counter
 from collections.abc import Callable, Container, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
@@ -30,6 +30,8 @@ from ripieno.cluster.subprocess_supervision import CommandExit, SupervisedComman
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.engine.core.messages import GRACE, KILLED, Cause, Failure
 from ripieno.orchestrator.errors import StorageUnavailable
+from ripieno.orchestrator.runtime.user_code.private_working_copy import WorkingCopy
+from ripieno.orchestrator.runtime.user_code.written_files import format_paths
 from ripieno.orchestrator.scripts.launch.autosave_channel import NodeChannel
 from ripieno.orchestrator.scripts.launch.environment import (
     ENGINE_FILE,
@@ -37,11 +39,11 @@ from ripieno.orchestrator.scripts.launch.environment import (
     REPLACEMENT,
     CommandSettings,
     build_environments,
-    expand_arguments,
 )
 from ripieno.orchestrator.scripts.launch.ray_job_settings import HeadAccess, RayNode, write_node_command
 from ripieno.orchestrator.scripts.launch.replacements import has_trained
-from ripieno.orchestrator.scripts.launch.script_hooks import add_script_hooks
+from ripieno.orchestrator.scripts.launch.returned_outputs import OutputSender
+from ripieno.orchestrator.scripts.launch.working_folder import Launch, prepare_launch
 from ripieno.orchestrator.train.strategy.script_messages import GIVEN_UP, JOINS, name_rank
 
 FAILED_BEFORE_RESUMING = (
@@ -80,6 +82,7 @@ class NodeProcesses:
         running: The ranks that have not exited. Another thread may copy it.
         any_rank_saves: Returns True if the script can do without rank 0.
         autosave: Lets the ranks save before a preemption's SIGTERM.
+        watch: Returns a context for the time in which the ranks work in a copy of the project.
     """
 
     settings: CommandSettings
@@ -94,6 +97,7 @@ class NodeProcesses:
     running: dict[int, SupervisedCommand] = field(default_factory=dict)
     any_rank_saves: Callable[[], bool] = bool
     autosave: NodeChannel | None = None
+    watch: Callable[[WorkingCopy], AbstractContextManager[object]] = nullcontext
 
     def run(self) -> End:
         """Run the ranks, with a local copy of their checkpoints if those are in an object store."""
@@ -113,7 +117,7 @@ class NodeProcesses:
                     settings = msgspec.structs.replace(
                         settings, variables={**settings.variables, **autosave.make_variables()}
                     )
-                return self._run_ranks(settings)
+                return self._run_in_folder(settings)
         except StorageUnavailable as error:
             kept = " and ".join(folder for folder in copies if Path(folder).exists())
             message = f"{error} The node's checkpoints are in {kept} on {socket.gethostname()}"
@@ -142,10 +146,28 @@ class NodeProcesses:
         )
         return folder
 
-    def _run_ranks(self, settings: CommandSettings) -> End:
+    def _run_in_folder(self, settings: CommandSettings) -> End:
+        """Run the ranks with the submitted code, and bring their outputs to where they belong."""
+        outputs = OutputSender(settings.returned)
+        try:
+            with prepare_launch(settings) as launch:
+                if launch.edited and not settings.trial_files and self.start["node"] == 0:
+                    names = format_paths([*launch.edited])
+                    self.on_line(0, "stderr", f"{names} changed since the run began; the run keeps its own version")
+                with self.watch(launch.copy) if launch.copy else nullcontext():
+                    end = self._run_ranks(settings, launch)
+        except OSError as error:
+            message = f"the command's files on {socket.gethostname()} cannot be prepared or collected: {error}"
+            end = {"exit_code": 1}, Failure(Cause.UNFIT, sanitize_text(message))
+        if problem := outputs.send():
+            self.on_line(0, "stderr", problem)  # the engine may be gone
+            return {"exit_code": 1}, Failure(Cause.UNFIT, problem)
+        return end
+
+    def _run_ranks(self, settings: CommandSettings, launch: Launch) -> End:
         with ExitStack() as stack:
             stack.callback(self.running.clear)
-            starts = _RankStarts(self, settings, stack)
+            starts = _RankStarts(self, settings, stack, launch)
             try:
                 starts.start_all()
             except OSError as error:
@@ -249,11 +271,12 @@ class _RankStarts:
         given_up: The ranks whose replacements have failed.
     """
 
-    def __init__(self, node: NodeProcesses, settings: CommandSettings, stack: ExitStack) -> None:
-        self.arguments = expand_arguments(settings)
+    def __init__(self, node: NodeProcesses, settings: CommandSettings, stack: ExitStack, launch: Launch) -> None:
+        self.arguments = launch.arguments
         if settings.ray is not None:
-            ray_node = _describe_ray_node(settings, node.start, node.address)
+            ray_node = _describe_ray_node(settings, launch.arguments, node.start, node.address)
             self.arguments = write_node_command(ray_node, stack.enter_context(make_scratch_folder()))
+        self._launch = launch
         self.tokens: dict[int, str] = {}
         self.given_up: list[int] = []
         self._node = node
@@ -317,13 +340,19 @@ class _RankStarts:
         self.tokens[rank] = token_hex(8)
         self._starts_s.setdefault(rank, []).append(monotonic())
         own = {PROCESS_TOKEN: self.tokens[rank]} | ({REPLACEMENT: "1"} if self._is_replacement(rank) else {})
-        variables = add_script_hooks(self._environments[rank], self._settings.tracking) | own
-        on_line = partial(node.on_line, rank)
-        command = SupervisedCommand(self.arguments, env=variables, grace_s=node.start[GRACE], on_line=on_line)
+        command = SupervisedCommand(
+            self.arguments,
+            env=self._launch.complete(self._environments[rank], self._settings.tracking) | own,
+            cwd=self._launch.folder,
+            grace_s=node.start[GRACE],
+            on_line=partial(node.on_line, rank),
+        )
         node.running[rank] = self._stack.enter_context(command)
 
 
-def _describe_ray_node(settings: CommandSettings, start: Mapping[str, Any], address: str) -> RayNode:
+def _describe_ray_node(
+    settings: CommandSettings, arguments: Sequence[str], start: Mapping[str, Any], address: str
+) -> RayNode:
     assert settings.ray is not None
     job = settings.ray
     token = hmac.digest(settings.endpoint.secret.encode(), f"Ray job {start['start']}".encode(), "sha256").hex()
@@ -331,7 +360,7 @@ def _describe_ray_node(settings: CommandSettings, start: Mapping[str, Any], addr
     return RayNode(
         job=job,
         run=settings.endpoint.run,
-        arguments=settings.args if job.options["shell"] else expand_arguments(settings),
+        arguments=arguments,
         number=start["node"],
         count=settings.nodes,
         address=address,

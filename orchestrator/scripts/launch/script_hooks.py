@@ -15,9 +15,16 @@ HOOKS = "RIPIENO_SCRIPT_HOOKS"
 """A JSON object with the arguments of each hook that `sitecustomize` installs."""
 
 
-def add_script_hooks(environment: Mapping[str, str], tracking: Mapping[str, str]) -> dict[str, str]:
-    """Return a process's environment with the startup folder on PYTHONPATH, if it needs MLflow's hook or has others."""
+def add_script_hooks(
+    environment: Mapping[str, str], tracking: Mapping[str, str], copy: Path | None = None
+) -> dict[str, str]:
+    """Return a process's environment with the startup folder on PYTHONPATH, if it has any hook.
+
+    Args:
+        copy: The run's code, if Python must take its files from there.
+    """
     hooks = json.loads(environment.get(HOOKS, "{}")) | ({"mlflow": {}} if tracking else {})
+    hooks |= {"code": {"copy": str(copy)}} if copy else {}
     if not hooks:
         return dict(environment)
     folders = filter(None, (FOLDER, environment.get("PYTHONPATH")))

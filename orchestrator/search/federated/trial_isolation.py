@@ -121,6 +121,7 @@ def serve(connection: Connection, settings: TaskSettings) -> None:
     with TemporaryDirectory(prefix="ripieno-trial-") as root:
         segment: _Segment = connection.recv()
         copy = WorkingCopy(Path.cwd(), Path(root))
+        copy.create()
         copy.write_changes(segment.files)
         # so that paths from `__file__` are private too
         sys.path[:] = [folder if is_copy(folder) else copy.translate(folder) for folder in sys.path]

@@ -74,6 +74,7 @@ class SearchSettings(SearchLimits):
         started: Start every trial from the weights START instead of a new initialization.
         stops: The searcher stops trials early, so their number is logged.
         delivers_better_trial: The chosen configuration's finished trial is the model if it is clearly the better one.
+        shared_files: The only paths that several trials may write. None allows all.
     """
 
     plan: TrialPlan
@@ -86,6 +87,7 @@ class SearchSettings(SearchLimits):
     stops: bool = False
     delivers_better_trial: bool = False
     on_workers: bool = False  # workers load the initial weights instead of the aggregator, which has no GPU
+    shared_files: tuple[str, ...] | None = None
 
 
 class ChosenTrial(Struct):
@@ -357,6 +359,8 @@ class TrialSearch(SteeredSearch):
             state.computed_s += completed.result.computed_s
             state.stepped = state.stepped or has_stepped(completed)
             state.table.record_result(chain, completed, value)
+            if self.settings.shared_files is not None:
+                state.table.require_own_files(completed.result.metrics, self.settings.shared_files)
             if chain.is_finished:
                 self._handle_trial_end(chain, completed, plan.score(value))
         else:

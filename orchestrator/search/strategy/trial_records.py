@@ -23,6 +23,7 @@ from ripieno.orchestrator.engine.spaces.trial_score import (
     compute_pareto_front,
     to_score,
 )
+from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.search.methods.searcher_interface import Checkpoint, Segment
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrainingSegment, get_numeric_param
 
@@ -237,6 +238,17 @@ class TrialTable(
             trial.written = sorted(written.union(trial.written))
         if DIVERGED_IN in metrics:
             trial.cause = f"diverged in round {metrics[DIVERGED_IN]:.0f}: the loss or the weights became NaN or Inf"
+
+    def require_own_files(self, metrics: Mapping[str, float], shared_files: Sequence[str]) -> None:
+        """Raise RunFailed if a recorded result names a file that another trial has written too."""
+        for path in (name.removeprefix(WROTE) for name in metrics if name.startswith(WROTE)):
+            is_declared = any(f"/{name.strip('/')}/" in f"{path}/" for name in shared_files)
+            if not is_declared and sum(path in trial.written for trial in self.trials.values()) > 1:
+                raise RunFailed(
+                    f"several trials write {path!r}, so one may read another's values. Use Context.state, or a new "
+                    "folder below the working directory, which is each trial's own. If the trials may share the file, "
+                    "list it in search.shared_files"
+                )
 
     def record_end(self, chain: TrainingSegment, status: Status, score: float, others: Scores = ()) -> bool:
         """Record a finished segment, and return True if its checkpoint is the best so far.

@@ -1,32 +1,16 @@
-"""A worker's access to the run's checkpoints: directly if it shares their folder, and otherwise through the engine.
-
-A transfer has its own connection to the engine's `OutputServer`, and so its own thread there. After the request, each
-file is a FILE frame and its DATA frames. An END or ERROR frame completes the files, and also answers an upload.
-"""
+"""A worker's access to the run's checkpoints: directly if it shares their folder, and otherwise through the engine."""
 
 from __future__ import annotations
 
-import errno
-import json
 import os
 import secrets
-import socket
-import stat
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
-from ripieno.cluster.log_streaming.log_sender import (
-    DATA,
-    HEADER,
-    MAX_FRAME_BYTES,
-    TRANSFER,
-    OutputAddress,
-    connect_to_server,
-    read_frames,
-)
+from ripieno.cluster.log_streaming.file_transfer import END, Channel, request_transfer
 from ripieno.orchestrator.engine.storage.checkpoint_folders import (
     CheckpointFolders,
     copy_files,
@@ -34,9 +18,7 @@ from ripieno.orchestrator.engine.storage.checkpoint_folders import (
     require_complete,
 )
 
-FILE, END, ERROR = b"F", b"E", b"X"
 MAX_STORED = 2  # checkpoints of a trial, above which it waits for pending deletions before it writes another
-SILENCE_S = 600.0  # the engine answers an upload only when its disk has all of it
 
 
 class CheckpointClient:
@@ -62,11 +44,11 @@ class CheckpointClient:
         if self._is_shared:
             ref = self._folders.store(trial, work_id, partial(copy_files, source, link=link), sync=sync)
             if self._address and self._folders.count(trial) > MAX_STORED:
-                with suppress(OSError), self._request("wait") as channel:
+                with suppress(OSError), request_transfer(self._address, "wait") as channel:
                     channel.receive_answer()
             return ref
-        with self._request("save", trial, work_id) as channel:
-            channel.send_files(source)
+        with request_transfer(self._address, "save", trial, work_id) as channel:
+            channel.send_files(source, list_checkpoint_files(source))
             return channel.receive_answer()
 
     def load(self, ref: str, target: Path) -> None:
@@ -74,7 +56,7 @@ class CheckpointClient:
         if self._is_shared:
             copy_files(self._folders.locate(ref), target)
         else:
-            with self._request("load", ref) as channel:
+            with request_transfer(self._address, "load", ref) as channel:
                 channel.receive_files(target)
         require_complete(target, ref)
 
@@ -83,17 +65,9 @@ class CheckpointClient:
         """Whether this user can write to the engine's folder. This host may have another folder of that name."""
         if not (self._address and self._share):
             return not self._address
-        with self._request("mark") as channel:
+        with request_transfer(self._address, "mark") as channel:
             marker = self._folders.path / channel.receive_answer()
         return os.access(marker, os.W_OK) and marker.stat().st_uid == os.geteuid()
-
-    @contextmanager
-    def _request(self, *request: str | int) -> Iterator[_Channel]:
-        address = OutputAddress(**json.loads(self._address))
-        with connect_to_server(address, "checkpoints", SILENCE_S) as connection, connection.makefile("rb") as stream:
-            channel = _Channel(connection, stream)
-            channel.send(TRANSFER, json.dumps(request).encode())
-            yield channel
 
 
 class CheckpointServer:
@@ -104,18 +78,8 @@ class CheckpointServer:
         self._folders = CheckpointFolders(values)
         self._marker = self._folders.path / f".engine-{secrets.token_hex(8)}"
 
-    def serve(self, request: bytes, connection: socket.socket, stream: IO[bytes]) -> None:
-        """Answer one request of a `CheckpointClient`. Raises OSError if the connection breaks."""
-        connection.settimeout(SILENCE_S)
-        channel = _Channel(connection, stream)
-        try:
-            self._answer(json.loads(request), channel)
-        except OSError as error:
-            channel.send(ERROR, json.dumps([error.errno or errno.EIO, error.strerror or str(error)]).encode())
-            while stream.read(MAX_FRAME_BYTES):  # the client reads the error after its upload
-                pass
-
-    def _answer(self, request: Any, channel: _Channel) -> None:
+    def answer(self, request: Any, channel: Channel) -> None:
+        """Answer one request of a `CheckpointClient`. Raises OSError."""
         match request:
             case ["mark"]:
                 self._folders.path.mkdir(parents=True, exist_ok=True)
@@ -128,49 +92,5 @@ class CheckpointServer:
                 self._await_deletions()
                 channel.send(END, self._folders.store(trial, work_id, channel.receive_files).encode())
             case ["load", str(ref)]:
-                channel.send_files(self._folders.locate(ref))
-
-
-class _Channel:
-    """Either end of a transfer's connection."""
-
-    def __init__(self, connection: socket.socket, stream: IO[bytes]) -> None:
-        self._connection = connection
-        self._frames = read_frames(stream, MAX_FRAME_BYTES)
-
-    def send(self, kind: bytes, body: bytes = b"") -> None:
-        self._connection.sendall(HEADER.pack(kind, len(body)) + body)
-
-    def send_files(self, folder: Path) -> None:
-        for name in list_checkpoint_files(folder):
-            with (folder / name).open("rb") as file:
-                is_executable = bool(os.fstat(file.fileno()).st_mode & stat.S_IXUSR)
-                self.send(FILE, json.dumps([name, is_executable]).encode())
-                while piece := file.read(MAX_FRAME_BYTES):
-                    self.send(DATA, piece)
-        self.send(END)
-
-    def receive_files(self, folder: Path) -> None:
-        kind, body = self._receive()
-        while kind == FILE:
-            name, is_executable = json.loads(body)
-            if Path(name).is_absolute() or ".." in Path(name).parts:
-                raise OSError(errno.EINVAL, f"the file {name!r:.80} is outside its checkpoint")
-            path = folder / name
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.touch(0o777 if is_executable else 0o666)
-            with path.open("ab") as file:
-                kind, body = self._receive()
-                while kind == DATA:
-                    file.write(body)
-                    kind, body = self._receive()
-
-    def receive_answer(self) -> str:
-        return self._receive()[1].decode()
-
-    def _receive(self) -> tuple[bytes, bytes]:
-        if (frame := next(self._frames, None)) is None:
-            raise ConnectionResetError("the connection between the worker and the engine was closed")
-        if frame[0] == ERROR:
-            raise OSError(*json.loads(frame[1]))
-        return frame
+                folder = self._folders.locate(ref)
+                channel.send_files(folder, list_checkpoint_files(folder))

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from functools import cache
+from functools import partial
 from math import inf
 from multiprocessing import AuthenticationError
 from multiprocessing.connection import Connection
@@ -20,18 +20,20 @@ from typing import Any
 import msgspec
 
 from ripieno._shared.run_logging.script_startup import ripieno_script_wandb
-from ripieno._shared.run_logging.script_startup.ripieno_script_writes import WriteRecorder
+from ripieno._shared.run_logging.script_startup.ripieno_script_writes import WriteGuard
 from ripieno.cluster.peer_host_connections import connect_to_peer, get_local_address, get_peer_hosts
 from ripieno.orchestrator.engine.core.messages import GRACE, Cause, Failure
 from ripieno.orchestrator.engine.spaces.trial_score import NO_METRIC
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.uris import join_uri
 from ripieno.orchestrator.scripts.launch.arguments import format_for_hydra
 from ripieno.orchestrator.scripts.launch.environment import CommandSettings, expand_arguments
 from ripieno.orchestrator.scripts.launch.node_processes import POLL_S, NodeProcesses, find_free_port
+from ripieno.orchestrator.scripts.launch.returned_outputs import PROJECT
 from ripieno.orchestrator.scripts.launch.script_hooks import HOOKS
+from ripieno.orchestrator.scripts.launch.working_folder import list_shared_files
 from ripieno.orchestrator.search.trials import wandb_agent
 from ripieno.orchestrator.search.trials.objective_function_runner import Failed, Returned
-from ripieno.orchestrator.search.trials.shared_paths import RECORD, describe_shared_paths, record_named_files
 from ripieno.orchestrator.search.trials.trial_api import (
     FOLDER_VARIABLE,
     METRICS_PREFIX,
@@ -40,9 +42,15 @@ from ripieno.orchestrator.search.trials.trial_api import (
     Trial,
     parse_report,
 )
+from ripieno.orchestrator.search.trials.trial_files import (
+    FILES,
+    describe_guard,
+    locate_work,
+    take_refusal,
+    watch_native_writes,
+)
 
 PENDING_REPORTS = 1000  # a command that is further ahead of the search blocks
-EARLY_TRIALS = 20  # trials after each of which a worker looks for shared paths; the summary covers all
 RUN_TAGS = "MLFLOW_RUN_CONTEXT"  # MLflow adds these tags to each run that a process starts
 STOPPED = Failure(Cause.CANCELLED, "the trial was stopped")
 _TERMINAL_CODES = re.compile(r"\x1b\[[\d;?]*[A-Za-z]")
@@ -53,7 +61,7 @@ class CommandTrial(msgspec.Struct, frozen=True):
 
     Attributes:
         variables: They confine it to its cores and GPUs.
-        separates_outputs: Give Hydra the trial's folder, and record the files that the trial writes elsewhere.
+        separates_outputs: Give Hydra the trial's folder.
         sweep: Set if the command is the program of a W&B sweep.
         seed: It replaces the run's.
     """
@@ -74,20 +82,22 @@ class CommandProcess:
     A command that resumes from a checkpoint does not print its earlier reports again, and the search may not have read
     them. So they are kept beside the trial's folder, and passed on up to the step at which the command continues.
 
+    Attributes:
+        refusal: Why the search must end, once the trial has.
+
     Args:
         journaled: The last report of an earlier attempt, for a host that lacks that file.
     """
 
-    def __init__(
-        self, node: CommandSettings, trials_folder: str, trial: CommandTrial, journaled: Sequence[Report]
-    ) -> None:
-        self._node, self._trials_folder, self._trial = node, trials_folder, trial
+    def __init__(self, node: CommandSettings, trial: CommandTrial, journaled: Sequence[Report]) -> None:
+        self._node, self._trial = node, trial
         self._messages: Queue[Report | Returned | Failed | Failure] = Queue(PENDING_REPORTS)
         self._failures: list[Failure] = []  # in the order of their arrival
         self._stopped = False
+        self.refusal = ""
         self._prints_metrics = False
         self._has_enabled_run = False  # in W&B
-        self._file = Path(trials_folder, f".reports-{trial.number}")
+        self._file = RunFolder(Path(node.run_folder)).trials / f".reports-{trial.number}"
         self._earlier: Sequence[Report] | None = _merge_reports(self._file, journaled)
         self._thread = Thread(target=self._run, name="command trial", daemon=True)
         self._thread.start()
@@ -121,7 +131,8 @@ class CommandProcess:
         self._put(failures[0] if failures else Returned({NO_METRIC: 1.0} if lacks_metric else {}))
 
     def _run_on_hosts(self) -> None:
-        settings = _prepare_trial(self._node, self._trials_folder, self._trial)
+        settings = _prepare_trial(self._node, self._trial)
+        guard = WriteGuard(**_describe_guard(settings, self._trial))
         with ExitStack() as stack, ThreadPoolExecutor(settings.nodes) as threads:
             try:
                 hosts = get_peer_hosts()[: settings.nodes - 1]
@@ -133,12 +144,10 @@ class CommandProcess:
             start = {"node": 0, "start": 0, "address": address, "port": find_free_port(), GRACE: self._trial.grace_s}
             for node, peer in enumerate(peers, start=1):
                 threads.submit(self._run_on_peer, peer, {**start, "node": node})
-            recorder = WriteRecorder(**_describe_writes(settings, self._trials_folder, self._trial))
-            with record_named_files(expand_arguments(settings) if self._trial.separates_outputs else (), recorder):
-                _, failure = NodeProcesses(settings, start, address, self._read_line, self._find_stop).run()
+            watch = partial(watch_native_writes, expand_arguments(settings), guard)
+            _, failure = NodeProcesses(settings, start, address, self._read_line, self._find_stop, watch=watch).run()
             self._failures += [failure] if failure else []
-        if self._trial.number < EARLY_TRIALS and describe_shared_paths(Path(self._trials_folder), settings.folder):
-            _warn_of_shared_paths(self._trials_folder, settings.folder)
+        self.refusal = take_refusal(guard, is_command=True)
 
     def _run_on_peer(self, peer: Connection, start: Mapping[str, Any]) -> None:
         try:
@@ -213,11 +222,11 @@ def _merge_reports(file: Path, journaled: Sequence[Report]) -> list[Report]:
     return reports + [report for report in journaled if (report.step or 0.0) > last]
 
 
-def run_for_first_host(worker: Connection, node: CommandSettings, trials_folder: str) -> None:
+def run_for_first_host(worker: Connection, node: CommandSettings) -> None:
     """Run this host's ranks of one trial. Raises EOFError or OSError if the worker disconnects."""
     trial, start = msgspec.msgpack.decode(worker.recv_bytes(), type=tuple[CommandTrial, dict[str, Any]])
     _, failure = NodeProcesses(
-        _prepare_trial(node, trials_folder, trial),
+        _prepare_trial(node, trial),
         start,
         get_local_address(worker),
         lambda rank, stream, line: _print_line(trial.number, rank, line),
@@ -228,14 +237,20 @@ def run_for_first_host(worker: Connection, node: CommandSettings, trials_folder:
         pass
 
 
-def _prepare_trial(node: CommandSettings, trials_folder: str, trial: CommandTrial) -> CommandSettings:
+def _prepare_trial(node: CommandSettings, trial: CommandTrial) -> CommandSettings:
     """Create a trial's folders on this host, and return its settings."""
     checkpoints, tracking = join_uri(node.checkpoints, f"trial-{trial.number}"), dict(node.tracking)
     if "://" not in checkpoints:
         Path(checkpoints).mkdir(parents=True, exist_ok=True)
     if parent := tracking.pop("MLFLOW_RUN_ID", ""):
         tracking[RUN_TAGS] = json.dumps({"mlflow.parentRunId": parent, "ripieno.trial": str(trial.number)})
-    folder = Trial(trial.number, f"{trials_folder}/{trial.number}").folder
+    files = RunFolder(Path(node.run_folder))
+    folder = Trial(trial.number, str(files.trials / str(trial.number))).folder
+    returned = {
+        str(own): f"{place}/{own.name}"
+        for own in (folder, Path(checkpoints))
+        if (place := node.returned.get(str(own.parent), PROJECT)) != PROJECT
+    }
     settings = msgspec.structs.replace(
         node,
         ranks=trial.ranks,
@@ -243,12 +258,14 @@ def _prepare_trial(node: CommandSettings, trials_folder: str, trial: CommandTria
         checkpoints=checkpoints,
         tracking=tracking,
         config=trial.config,
+        returned=node.returned if node.shared_files else returned,
+        work=str(locate_work(files, trial.number)),
+        trial_files=str(folder / FILES),
         variables={**trial.variables, TRIAL_VARIABLE: str(trial.number), FOLDER_VARIABLE: str(folder)},
     )
-    hooks: dict[str, Any] = {}
+    hooks: dict[str, Any] = {"writes": _describe_guard(settings, trial)}
     if trial.separates_outputs:
         hooks["hydra"] = {"folder": format_for_hydra(str(folder))}
-        hooks["writes"] = _describe_writes(settings, trials_folder, trial)
     if trial.sweep:
         hooks["wandb"] = {"metric": trial.sweep.metric, "mode": wandb_agent.get_mode()}
         settings = _prepare_sweep(settings, trial.sweep, folder)
@@ -268,16 +285,9 @@ def _prepare_sweep(settings: CommandSettings, sweep: wandb_agent.SweepSettings, 
     )
 
 
-def _describe_writes(settings: CommandSettings, trials_folder: str, trial: CommandTrial) -> dict[str, Any]:
-    """Return the arguments of a trial's `WriteRecorder`."""
-    own = [trials_folder, settings.checkpoints]
-    return {"file": str(Path(trials_folder, RECORD)), "trial": trial.number, "own": own}
-
-
-@cache
-def _warn_of_shared_paths(trials_folder: str, working_directory: str) -> None:
-    with suppress(OSError, ValueError):
-        sys.stderr.write(f"warning: {describe_shared_paths(Path(trials_folder), working_directory)}\n")
+def _describe_guard(settings: CommandSettings, trial: CommandTrial) -> dict[str, Any]:
+    ignored = [settings.checkpoints, *map(str, list_shared_files(settings))]
+    return describe_guard(RunFolder(Path(settings.run_folder)), trial.number, settings.folder, ignored)
 
 
 def _print_line(trial: int, rank: int, line: str) -> None:

@@ -36,6 +36,7 @@ from ripieno.orchestrator.search.trials.trial_api import (
     report,
     thread_link,
 )
+from ripieno.orchestrator.search.trials.trial_files import guard_writes, take_refusal
 from ripieno.orchestrator.search.trials.tune_session import connect_tune
 
 OWN_MODULES = (
@@ -54,6 +55,7 @@ class Start(NamedTuple):
 
     Attributes:
         state_file: The file that keeps the objective's state, and may not exist yet. Without it, state is refused.
+        guard: The arguments of a `WriteGuard`, if other trials run at the same time.
     """
 
     trial: Trial
@@ -62,6 +64,7 @@ class Start(NamedTuple):
     study: Mapping[str, Any] | None = None
     has_own_seed: bool = False
     state_file: str = ""
+    guard: Mapping[str, Any] | None = None
 
 
 class Loaded(NamedTuple):
@@ -177,6 +180,7 @@ class _RunningTrial:
         link = TrialLink(self._start.trial, self._deliver, self._restore, self._record, self._tell, self._ask)
         thread_link.set(link)
         process_links.append(link)
+        guard = guard_writes(self._start.guard)
         try:
             self._enter_scope()
             connect_tune()
@@ -197,7 +201,10 @@ class _RunningTrial:
                 os._exit(0)
             with self._lock:
                 self._is_running = False
-                if state and (change := self._settle_state(state)) is not None:
+                change = self._settle_state(state) if state else None
+                if guard and (refusal := take_refusal(guard, is_command=False)):
+                    change = StateChange(refusal)
+                if change is not None:
                     with suppress(ConnectionError):
                         self._connection.send(change)
                 if self._has_logged:

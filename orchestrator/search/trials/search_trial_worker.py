@@ -36,10 +36,16 @@ from ripieno.orchestrator.engine.spaces.space_parsing import read_space, walk_pa
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute, WorkFailed
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
+from ripieno.orchestrator.runtime.user_code.working_directory import locate_working_directory
 from ripieno.orchestrator.runtime.workers.host_labels import describe_host
 from ripieno.orchestrator.runtime.workers.output_capture import send_and_wait
 from ripieno.orchestrator.runtime.workers.worker_main_loop import WorkerSettings, serve_work
-from ripieno.orchestrator.scripts.launch.environment import CommandSettings, locate_checkpoints, prepare_node
+from ripieno.orchestrator.scripts.launch.environment import (
+    CommandSettings,
+    enter_project,
+    locate_checkpoints,
+    prepare_node,
+)
 from ripieno.orchestrator.search.trials.checkpoint_transfer import CheckpointClient
 from ripieno.orchestrator.search.trials.command_process import run_for_first_host
 from ripieno.orchestrator.search.trials.ray_in_trials import describe_connection
@@ -64,16 +70,17 @@ def build_objective_settings(spec: Spec, started: Started, tracking: Mapping[str
 
     search, files = spec.search, RunFolder(Path(started.folder, spec.state, started.run))
     assert search is not None
+    folder = locate_working_directory(started)
     has_trial_runs = spec.tracking.enabled and spec.tracking.trial_runs != "none"
     return ObjectiveSettings(
         search.objective or "",
-        _build_command_settings(spec, search, files, started.folder, tracking) if search.command else None,
+        _build_command_settings(spec, search, files, folder, tracking) if search.command else None,
         search.metric,
         search.mode is not None,
         inf if search.is_optuna else search.max_step,
         (*started.paths, started.folder),
-        started.folder,
-        str(files.path / "trials"),
+        folder,
+        str(files.trials),
         search.reuse_processes,
         search.sampler if search.is_optuna and not search.advisor else "",
         search.grace_s,
@@ -86,6 +93,7 @@ def build_objective_settings(spec: Spec, started: Started, tracking: Mapping[str
         logs_reports=has_trial_runs and behaviors.logs_reported_curves(spec.behavior),
         state=search.state_kind,
         is_sequential=search.is_sequential,
+        shared_files=tuple(search.shared_files),
     )
 
 
@@ -111,6 +119,8 @@ def _build_command_settings(
         threads=max(1, spec.threads // (per_worker.hosts * (ranks or 1))),
         seed=spec.seed,
         folder=folder,
+        run_folder=str(files.path),
+        shared_files=search.shared_files,
         checkpoints=locate_checkpoints(spec.storage, files),
         tracking=tracking,
         rank_variables=is_distributed,
@@ -214,7 +224,7 @@ def serve_peer(argument: str) -> None:
     with socket.socket(fileno=os.dup(0)) as listener:
         for connection in accept_peers(listener, worker.endpoint.secret):
             with connection, suppress(EOFError, OSError):
-                run_for_first_host(connection, objective.command, objective.trials_folder)
+                run_for_first_host(connection, objective.command)
 
 
 def _prepare_host(argument: str) -> tuple[WorkerSettings, ObjectiveSettings, int]:
@@ -222,13 +232,11 @@ def _prepare_host(argument: str) -> tuple[WorkerSettings, ObjectiveSettings, int
     worker_json, objective_data, threads = json.loads(argument)
     worker, objective = WorkerSettings.from_json(worker_json), msgspec.convert(objective_data, ObjectiveSettings)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the engine handles Ctrl-C
-    if Path(objective.folder).is_dir():
-        os.chdir(objective.folder)
-    elif not Path(objective.trials_folder).parent.is_dir():
-        # This node works in a copy of the project. Creating the original's path would make it look present.
-        objective = replace(objective, trials_folder=str(Path.cwd() / "trials"))
-    add_import_paths(*objective.folders)
     if objective.command is not None:
         command = msgspec.structs.replace(objective.command, endpoint=worker.endpoint)
         objective = replace(objective, command=prepare_node(command))
+    else:
+        files, returned = enter_project(objective.folder, str(Path(objective.trials_folder).parent))
+        objective = replace(objective, folder=str(Path.cwd()), trials_folder=str(files.trials), returned=returned)
+    add_import_paths(*objective.folders)
     return worker, objective, threads

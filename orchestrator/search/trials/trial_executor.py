@@ -42,11 +42,14 @@ from ripieno.orchestrator.engine.core.objective_function_trial_requests import (
     thin_points,
 )
 from ripieno.orchestrator.engine.storage.checkpoint_folders import list_checkpoint_files
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.worker_pools.executor_interface import MetricsWithReport, WorkFailed
 from ripieno.orchestrator.scripts.launch.environment import CommandSettings
+from ripieno.orchestrator.scripts.launch.returned_outputs import OutputSender
 from ripieno.orchestrator.search.trials.checkpoint_transfer import CheckpointClient
 from ripieno.orchestrator.search.trials.command_process import CommandProcess, CommandTrial
 from ripieno.orchestrator.search.trials.function_process import FunctionProcess, LoadFailed
+from ripieno.orchestrator.search.trials.kept_state import StateChange
 from ripieno.orchestrator.search.trials.objective_function_runner import (
     Details,
     Failed,
@@ -59,6 +62,7 @@ from ripieno.orchestrator.search.trials.objective_loading import FunctionSource,
 from ripieno.orchestrator.search.trials.report_logging import ReportLog
 from ripieno.orchestrator.search.trials.state_transfer import StateTransfer
 from ripieno.orchestrator.search.trials.trial_api import METRICS_PREFIX, STEP, UNNAMED, Report, Trial
+from ripieno.orchestrator.search.trials.trial_files import describe_guard
 from ripieno.orchestrator.search.trials.wandb_agent import SweepSettings
 
 MAX_METRICS = 1000
@@ -87,6 +91,8 @@ class ObjectiveSettings:
         logs_reports: MLflow may get the trials' curves.
         state: See `FunctionSource`.
         is_sequential: The search runs one trial at a time, so the objective's state can be kept.
+        shared_files: See `search.shared_files`.
+        returned: For a function; see `CommandSettings`.
     """
 
     function: str
@@ -109,6 +115,8 @@ class ObjectiveSettings:
     logs_reports: bool = False
     state: StateKind = ""
     is_sequential: bool = False
+    shared_files: tuple[str, ...] = ()
+    returned: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def shares_process(self) -> bool:
@@ -189,6 +197,7 @@ class ObjectiveExecutor:
         self._cleanup = ExitStack()
         self._scratch: Path | None = None
         self._state = StateTransfer(self._checkpoints, self._make_copy_folder)
+        self._outputs = OutputSender(settings.returned)
 
     def execute(self, work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         """Start, continue or stop a trial. Raises WorkFailed, with the metrics so far, if the trial fails."""
@@ -268,13 +277,17 @@ class ObjectiveExecutor:
                 params.get("seed"),
             )
             journaled = [Report(*params["reported"])] if "reported" in params else []
-            self._commands.add(command := CommandProcess(settings.command, settings.trials_folder, launch, journaled))
+            self._commands.add(command := CommandProcess(settings.command, launch, journaled))
             return _Running(number, command, log)
         environment = {**settings.variables, **_build_environment(params)}
         copy = self._load_checkpoint(work)
         try:
             keeps_state = settings.state and not self._in_process and (settings.is_sequential or STATE in params)
             state_file = self._state.prepare(params.get(STATE, "")) if keeps_state else ""
+            guard = None
+            if settings.state and not (self._in_process or settings.is_sequential):
+                files = RunFolder(Path(settings.trials_folder).parent)
+                guard = describe_guard(files, number, settings.folder, settings.shared_files)
             process = self._take_idle(environment) or self._start_function(work, environment)
         except (LoadFailed, OSError) as error:
             rmtree(copy, ignore_errors=True)
@@ -283,7 +296,7 @@ class ObjectiveExecutor:
             metrics = self._hand_over_state(work, MetricsWithReport(), {})
             raise WorkFailed(_to_failure(Cause.UNFIT, failed._replace(message=message)), metrics) from None
         trial = Trial(number, f"{settings.trials_folder}/{number}", params.get("seed", settings.import_seed or 0))
-        process.start(Start(trial, config, copy, params.get("study"), "seed" in params, state_file))
+        process.start(Start(trial, config, copy, params.get("study"), "seed" in params, state_file, guard))
         return _Running(number, process, log, params.get("resume") if copy else None, copy)
 
     def _start_function(self, work: Work, environment: Mapping[str, str]) -> FunctionProcess:
@@ -379,6 +392,8 @@ class ObjectiveExecutor:
         if isinstance(process := trial.process, FunctionProcess):
             self._state.note(process.change)
             process.change = None
+        if refusal := process.refusal if isinstance(process, CommandProcess) else self._outputs.send():
+            self._state.note(StateChange(refusal))
         if isinstance(process, FunctionProcess) and process.alive:
             if failed if self._settings.reuse_processes else process.obstacle or self._in_process:
                 process.close()
