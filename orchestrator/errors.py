@@ -15,6 +15,7 @@ RipienoError
 │   ├── StorageUnavailable   the storage is unreachable or denies access
 │   ├── UnsupportedRelease     the journal is from an incompatible release
 │   ├── DecisionMismatch this code's decisions differ from the journal's
+│   ├── DataChanged      the data differ from those that a resumed run has read
 │   ├── StorageInvalid   invalid storage URI
 │   └── JournalDamaged   the journal cannot be resumed or replayed
 ├── RunFailed            exit 1: the run failed after work had started
@@ -28,6 +29,7 @@ RipienoError
 └── ValueMissing         exit 1: a reference has no value
 """
 
+from collections.abc import Sequence
 from shlex import quote
 
 
@@ -220,6 +222,27 @@ class UnsupportedRelease(BadInput):
 
     def __str__(self) -> str:
         return f"run {self.run!r}: {self.reason}."
+
+
+class DataChanged(BadInput):
+    """The data of `run` differ from those that it has read. `changed` names the files, or else the splits' samples."""
+
+    def __init__(self, run: str, changed: tuple[str, ...]) -> None:
+        super().__init__(run, changed)
+        self.run, self.changed = run, changed
+
+    def __str__(self) -> str:
+        return describe_changed_data(self.run, self.changed, f"have changed since run {self.run} read them")
+
+
+def describe_changed_data(run: str, changed: Sequence[str], how: str) -> str:
+    """Return the message about changed data, with its remedies."""
+    names = ", ".join(changed[:5]) + (f" and {len(changed) - 5:,} more" if len(changed) > 5 else "")
+    return (
+        f"the data {how}: {names}. Restore them and resume, or start a new run. To continue on the changed data, "
+        f'use `ripieno resume {run} --set allow_changed_data=true`, or overrides=["allow_changed_data=true"] in '
+        "ripieno.resume"
+    )
 
 
 class DecisionMismatch(BadInput):

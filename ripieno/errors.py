@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from ripieno.orchestrator.engine.storage.run_lookup import NoSuchRun
     from ripieno.orchestrator.errors import (
         BadInput,
+        DataChanged,
         JournalDamaged,
         JournalHeld,
         LoopError,
@@ -47,6 +48,7 @@ _EXPORTS = {
     "Refused": "ripieno.orchestrator.runs.client.errors",
     "TooManyRequests": "ripieno.orchestrator.runs.client.errors",
     "BadInput": "ripieno.orchestrator.errors",
+    "DataChanged": "ripieno.orchestrator.errors",
     "JournalDamaged": "ripieno.orchestrator.errors",
     "JournalHeld": "ripieno.orchestrator.errors",
     "LoopError": "ripieno.orchestrator.errors",
@@ -82,6 +84,7 @@ __all__ = [
     "CannotSimulate",
     "CompressionInvalid",
     "ControllerUnreachable",
+    "DataChanged",
     "DataInvalid",
     "DiskTooSmall",
     "JournalDamaged",

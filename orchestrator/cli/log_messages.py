@@ -81,7 +81,6 @@ SENTENCES = {
     "trials_resampled": "the release that started this search had not saved the hyperparameters of trials {first} to "
     "{last}, and this machine samples other values",
     "task_changed": "the task's files have changed ({files})",
-    "data_changed": "the data has changed ({splits})",
     "working_directory_gone": "the run's working directory {folder} no longer exists",
     # runs from scripts
     "controller_awaited": "the controller does not respond; trying again for {wait_s} s",

@@ -65,7 +65,8 @@ Resources = Annotated[
         "--set",
         metavar="KEY=VALUE",
         help="Change a setting under `resources`, such as --set resources.per_worker.gpu=4, or one that only affects "
-        "memory: micro_batch_size, evaluation_batch_size, activation_checkpointing or loader. Repeatable.",
+        "memory: micro_batch_size, evaluation_batch_size, activation_checkpointing or loader. "
+        "allow_changed_data=true continues on changed data. Repeatable.",
     ),
 ]
 Check = Annotated[bool, typer.Option("--check", help="Validate the spec and print the plan without starting.")]

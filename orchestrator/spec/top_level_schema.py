@@ -239,6 +239,11 @@ class Spec(OneVerb):
         exclude_if=not_,
         description="score and rank models on samples that they were trained on, instead of refusing the run",
     )
+    allow_changed_data: bool = Field(
+        default=False,
+        exclude_if=not_,
+        description="continue if the task's data change during the run or before a resume, instead of refusing",
+    )
     threads: int = Field(
         default_factory=_compute_default_threads,
         ge=1,

@@ -10,9 +10,9 @@ from mlflow.entities import DatasetInput
 
 from ripieno._shared.run_logging import mute_logging
 from ripieno.cluster.text_sanitizing import sanitize_cell
+from ripieno.orchestrator.runtime.workers.file_digests import hash_file, hash_files
 from ripieno.orchestrator.tracking.dataset_description import profile_samples
 from ripieno.orchestrator.tracking.dataset_record import RECORDED, SEED, UNKNOWN, DataProfile, add_files, join_some
-from ripieno.orchestrator.tracking.file_digests import hash_file, hash_files
 from ripieno.trainers import Split, Task
 
 

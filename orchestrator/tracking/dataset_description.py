@@ -40,19 +40,23 @@ from ripieno.orchestrator.errors import RipienoError
 from ripieno.orchestrator.runtime.models.previous_stage_artifacts import load_stored_previous, load_task_with_previous
 from ripieno.orchestrator.runtime.result_files.final_results_payload import FinalRecord
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
+from ripieno.orchestrator.runtime.workers.file_digests import (
+    CHANGED,
+    TABLE_SUFFIXES,
+    FileRecord,
+    hash_files,
+    select_data_files,
+)
 from ripieno.orchestrator.runtime.workers.model_loading import open_previous
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.tracking.dataset_record import (
-    CHANGED,
     DataProfile,
     DatasetRecord,
-    FileRecord,
     add_files,
     join_some,
 )
-from ripieno.orchestrator.tracking.file_digests import TABLE_SUFFIXES, hash_files, select_data_files
 from ripieno.orchestrator.tracking.mlflow_destination import EXPORT_CLUSTER_VARIABLE
 from ripieno.orchestrator.tracking.params_and_tags import get_start_ms
 from ripieno.orchestrator.tracking.sample_digests import (

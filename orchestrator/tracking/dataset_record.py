@@ -10,32 +10,15 @@ import msgspec
 from mlflow.entities import Dataset, DatasetInput, InputTag
 from mlflow.utils.mlflow_tags import MLFLOW_DATASET_CONTEXT
 
+from ripieno.orchestrator.runtime.workers.file_digests import FileRecord
+
 CONTEXTS = {"train": "training"}  # MLflow's term
 SEED = "ripieno.seed"
 RECORDED = "ripieno.recorded_ms"
-CHANGED = "changed"
-MISSING = "missing"
 UNKNOWN = "unknown-"
 DIGEST_LENGTH = 32
 LISTED_FILES = 200
 SHOWN_FILES = 5
-
-
-class FileRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A data file. One with a `problem`, `CHANGED` or `MISSING`, has no size and no digest."""
-
-    name: str
-    size_bytes: int = 0
-    sha256: str = ""
-    sampled_sha256: str = ""
-    problem: str = ""
-
-    def describe(self) -> str:
-        if self.sha256:
-            return f"{self.name} (sha256 {self.sha256[:12]})"
-        if self.sampled_sha256:
-            return f"{self.name} (sampled digest {self.sampled_sha256[:12]})"
-        return f"{self.name} ({self.problem or 'size only'})"
 
 
 class DataProfile(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -167,7 +167,8 @@ def resume(
     Args:
         run: The run's ID, a unique prefix of it, or "last".
         resources: A new `resources` section. By default, the run keeps its own.
-        overrides: As for `ripieno resume --set`, such as `["evaluation_batch_size=8"]`.
+        overrides: As for `ripieno resume --set`, such as `["evaluation_batch_size=8"]` or
+            `["allow_changed_data=true"]`.
         state: The state folder. By default, folders in which you started runs from the command line are searched too.
         ray_address: As for `run`.
 
@@ -179,6 +180,7 @@ def resume(
         NoSuchRun: No run matches.
         JournalHeld: The run is still running.
         JournalDamaged: The run's journal is corrupt.
+        DataChanged: The task's data have changed since the run read them.
         NoPlace: The cluster cannot fit the run.
         NotGuarded: As for `run`.
     """

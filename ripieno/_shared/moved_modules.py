@@ -547,6 +547,7 @@ MOVED = {
     "ripieno.orchestrator.tensor_store.saved_checkpoints": "ripieno.orchestrator.engine.tensor_store.saved_checkpoints",
     "ripieno.orchestrator.tensor_store.shared_memory_store": "ripieno.orchestrator.engine.tensor_store.shared_memory_store",
     "ripieno.orchestrator.tensor_store.tiered_store": "ripieno.orchestrator.engine.tensor_store.tiered_store",
+    "ripieno.orchestrator.tracking.file_digests": "ripieno.orchestrator.runtime.workers.file_digests",
     "ripieno.orchestrator.tracking.final_results_payload": "ripieno.orchestrator.runtime.result_files.final_results_payload",
     "ripieno.orchestrator.tracking.run_id_file": "ripieno.orchestrator.runtime.result_files.run_id_file",
     "ripieno.orchestrator.tune_adapter": "ripieno.orchestrator.search.tune",

@@ -14,7 +14,7 @@ from ripieno.orchestrator.engine.journal import snapshots
 from ripieno.orchestrator.engine.journal.code_version import CodeVersion, get_code_version
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Resumed, Snapshot, Started
-from ripieno.orchestrator.errors import DecisionMismatch
+from ripieno.orchestrator.errors import DataChanged, DecisionMismatch
 from ripieno.orchestrator.runs.lifecycle import run_folder_creation as record
 from ripieno.orchestrator.runs.lifecycle import run_lifecycle
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
@@ -190,13 +190,16 @@ class Digits(Base):
     [(range(1000), []), (range(1100), ["train"]), (range(1000)[::-1], ["train"]), (range(1, 1001), ["train"])],
     ids=["the same", "more", "in another order", "others"],
 )
-def test_changed_data_are_reported_by_replay_and_resume(project: Path, rows: range, splits: list[str]) -> None:
+def test_changed_data_are_reported_by_replay_and_refused_by_resume(
+    project: Path, rows: range, splits: list[str]
+) -> None:
     (project / "own_task.py").write_text(FROM_A_FILE)
     (project / "rows").write_text(" ".join(map(str, range(1000))))
     spec, stop = Spec.model_validate(digits_spec(project).model_dump() | {"task": "own_task:Digits"}), StopAfter(20)
     run = start(spec, open_pool=open_inline_pool, observers=[stop], stop=stop)
     (project / "rows").write_text(" ".join(map(str, rows)))
     assert [need.split()[-3] for need in replay(run.folder).needs] == splits
-    with capture_logs() as logs:
-        assert resume(run.folder, open_pool=open_inline_pool).outcome == "done"
-    assert [line["splits"] for line in logs if line["event"] == "data_changed"] == splits
+    for _ in range(2 if splits else 0):
+        with pytest.raises(DataChanged, match="train"):
+            resume(run.folder, open_pool=open_inline_pool)
+    assert resume(run.folder, open_pool=open_inline_pool, allow_changed_data=bool(splits)).outcome == "done"

@@ -12,10 +12,10 @@ from PIL import Image
 from torch.utils.data import Subset, TensorDataset
 
 from ripieno.data import read_table
+from ripieno.orchestrator.runtime.workers.file_digests import hash_files
 from ripieno.orchestrator.tracking.dataset_comparison import compare_datasets
 from ripieno.orchestrator.tracking.dataset_description import profile_samples
 from ripieno.orchestrator.tracking.dataset_record import DatasetRecord, add_files
-from ripieno.orchestrator.tracking.file_digests import hash_files
 from ripieno.trainers import Split
 from tests.support.user_projects import write_files
 

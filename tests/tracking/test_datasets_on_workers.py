@@ -1,13 +1,14 @@
 """A submitted run's data are loaded on workers only. The oracle is their description in this process."""
 
 import os
+from functools import partial
 from pathlib import Path
 
 import pytest
-from structlog.testing import capture_logs
 
 from ripieno._shared.run_logging.data_files import WatchedFiles
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
+from ripieno.orchestrator.errors import DataChanged
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
@@ -79,8 +80,10 @@ def test_a_resume_learns_of_changed_data_from_its_workers(spec, rows, splits):
     cut = start(spec, open_pool=open_inline_pool, observers=[stop], stop=stop)
     own = forget_own_loads()
     Path("rows.csv").write_text(rows)
-    with capture_logs() as logs:
-        outcome = resume(cut.folder, open_pool=lambda *run: open_remote_pool(*run, LocalProcesses()))
-    assert outcome.outcome == "done"
-    assert {split for log in logs if log["event"] == "data_changed" for split in log["splits"].split(", ")} == splits
+    resume_remotely = partial(resume, cut.folder, open_pool=lambda *run: open_remote_pool(*run, LocalProcesses()))
+    if splits:
+        with pytest.raises(DataChanged) as refused:
+            resume_remotely()
+        assert {subject.split()[1] for subject in refused.value.changed} == splits
+    assert resume_remotely(allow_changed_data=bool(splits)).outcome == "done"
     assert not own.exists()

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, TensorDataset, default_collate
 
+from ripieno._shared.run_logging.data_files import reading_data
 from ripieno.trainers.tasks.huggingface_rows import RowInvalid
 
 CPU = torch.device("cpu")
@@ -27,7 +28,8 @@ def load_batch(
     Cost: 20 µs for 64 images of 28x28 with that method or a TensorDataset; otherwise per sample, as in a DataLoader.
     """
     if collate is default_collate and hasattr(dataset, "batch_of"):
-        batch = dataset.batch_of(indices)
+        with reading_data():
+            batch = dataset.batch_of(indices)
     elif collate is default_collate and type(dataset) is TensorDataset:
         batch = [tensor.index_select(0, indices) for tensor in dataset.tensors]
     else:
@@ -46,9 +48,10 @@ def move_batch(batch: Any, device: torch.device) -> Any:
 
 def load_samples(dataset: Dataset[Any], indices: Tensor) -> list[Any]:
     """Load samples with `__getitems__` if the dataset has it, otherwise one by one."""
-    if hasattr(dataset, "__getitems__"):
-        return list(dataset.__getitems__(indices.tolist()))
-    return [dataset[index] for index in indices.tolist()]
+    with reading_data():
+        if hasattr(dataset, "__getitems__"):
+            return list(dataset.__getitems__(indices.tolist()))
+        return [dataset[index] for index in indices.tolist()]
 
 
 def map_batch(batch: Any, change: Callable[[Any], Any]) -> Any:

@@ -11,6 +11,7 @@ import torch
 from torch import nn
 from torch.utils.data import Dataset
 
+from ripieno._shared.run_logging.data_files import reading_data
 from ripieno.trainers.rng_seeding import save_rngs, seed_shared_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.task_base_class import Task
@@ -28,7 +29,7 @@ def seed_data(task: Task, device: torch.device = CPU) -> AbstractContextManager[
 def load_split(task: Task, split: Split, device: torch.device = CPU) -> Dataset[Any]:
     """Call `Task.data` with the data seed."""
     vars(task)[HAS_LOADED] = True
-    with seed_data(task, device):
+    with seed_data(task, device), reading_data():
         return task.data(split)
 
 

@@ -14,9 +14,10 @@ from tempfile import NamedTemporaryFile
 from threading import Lock
 from typing import IO, Any
 
-from ripieno._shared.run_logging.data_files import STAMPS_FIELD, FileStamp
+from ripieno._shared.run_logging.data_files import DIGESTS_FIELD, STAMPS_FIELD, FileStamp
 from ripieno._shared.run_logging.log_functions import normalize_file_name
 from ripieno.cluster.text_sanitizing import SECRETS_ENV, hide_secrets
+from ripieno.orchestrator.engine.storage.data_record import DATA_RECORD
 from ripieno.orchestrator.engine.storage.uris import redact_spec
 
 RECORDS, ARTIFACTS = "logged.jsonl", "artifacts"
@@ -39,9 +40,10 @@ class UserLog:
 
     def add(self, source: str, record: Mapping[str, Any], file: IO[bytes] | None) -> None:
         """Store a record of the process `source`, after its file. Raises OSError, or ValueError for a bad name."""
-        if STAMPS_FIELD in record:
-            self._store_stamps({hide_secrets(json.dumps(stamp)) for stamp in record[STAMPS_FIELD]})
-            return
+        for field, name in ((STAMPS_FIELD, STAMPS), (DIGESTS_FIELD, DATA_RECORD)):
+            if field in record:
+                self._store_stamps(name, {hide_secrets(json.dumps(stamp)) for stamp in record[field]})
+                return
         if "points" in record:
             names = {name: hide_secrets(name) for name in {point[0] for point in record["points"]}}
             points = [(names[name], *rest) for name, *rest in record["points"]]
@@ -60,11 +62,11 @@ class UserLog:
         with self._lock, (self._folder / name).open("ab") as records:
             records.write(self._separators.pop(name, b"") + json.dumps(record).encode() + b"\n")
 
-    def _store_stamps(self, lines: set[str]) -> None:
+    def _store_stamps(self, name: str, lines: set[str]) -> None:
         """Append the new stamps. Each starts its line, because a kill may have cut the one before."""
         with self._lock:
             if new := lines - self._stamps:
-                with (self._folder / STAMPS).open("ab") as file:
+                with (self._folder / name).open("ab") as file:
                     file.write("".join(f"\n{line}" for line in new).encode())
                 self._stamps |= new
 

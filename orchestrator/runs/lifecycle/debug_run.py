@@ -160,10 +160,12 @@ def debug_run(
         UserCodeRaised: The run stopped at the first exception of user code, and can be resumed.
     """
 
+    allow_changed_data = spec.allow_changed_data  # a chain's stages have their stored specs
+
     def run_stage(spec: Spec, run: str | None, parent: str = "") -> Outcome:
         files = RunFolder(Path(spec.state).resolve() / (run or ""))
         if run and (resume or parent) and has_started(files):
-            execute = partial(run_lifecycle.resume, files.path, spec.resources)
+            execute = partial(run_lifecycle.resume, files.path, spec.resources, allow_changed_data=allow_changed_data)
         else:
             execute = partial(run_lifecycle.start, spec, name=run, parent=parent)
         workers = _InlineWorkers()

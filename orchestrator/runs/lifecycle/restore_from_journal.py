@@ -9,20 +9,18 @@ import structlog
 
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core import Core
-from ripieno.orchestrator.engine.core.engine_interfaces import Observer, Pool
-from ripieno.orchestrator.engine.core.messages import DEVICE, WORKER, Ref, is_restored
+from ripieno.orchestrator.engine.core.messages import DEVICE, WORKER, Ref, Work, is_restored
 from ripieno.orchestrator.engine.journal.code_version import get_code_version
 from ripieno.orchestrator.engine.journal.records import Ended
 from ripieno.orchestrator.engine.journal.snapshots import RestorePoint
 from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import find_idle_refs, find_live_refs
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.engine.worker_pools.remote_pool import RemotePool
-from ripieno.orchestrator.errors import JournalDamaged, RunFailed, ValueMissing
+from ripieno.orchestrator.errors import BadInput, JournalDamaged, RunFailed, ValueMissing
 from ripieno.orchestrator.runs.lifecycle.garbage_collection import collect_rarely
 from ripieno.orchestrator.runs.lifecycle.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.runs.lifecycle.run_folder_creation import describe_this_machine, end_journal
 from ripieno.orchestrator.runs.lifecycle.run_storage_handles import OpenRun
-from ripieno.orchestrator.runs.replay.dataset_change_detection import DataChangeWatch, find_changed_splits
+from ripieno.orchestrator.runs.replay.dataset_change_detection import DataWatch
 from ripieno.orchestrator.runs.replay.journal_replay import (
     build_replay_core,
     register_checksums,
@@ -43,8 +41,6 @@ DEVICE_CHANGED_NOTE = (
     "rounding and random numbers differ between devices, so the weights will differ from those of an uninterrupted "
     "run, and `ripieno replay` will not be able to verify the weights"
 )
-TASK_RESAMPLED_NOTE = "their scores so far belong to the original values"
-DATA_CHANGED_NOTE = "the run continues with the changed data, so `ripieno replay` may not reproduce the run's weights"
 
 _log = structlog.get_logger()
 
@@ -60,6 +56,7 @@ def restore_core(run: OpenRun, tracker: Tracker | None) -> tuple[Core, Recomputa
     Raises:
         RunFailed: The journal leads to a failure.
         DecisionMismatch: This code makes different decisions than the recorded ones.
+        BadInput: A task's trials would get other hyperparameters than those that they were trained with.
         ValueMissing: An input of the run no longer exists.
     """
     points = list(run.snapshots.points(run.journal))
@@ -82,8 +79,14 @@ def _restore_from(run: OpenRun, points: Sequence[RestorePoint], tracker: Tracker
         records = register_checksums(run.journal.records(point.since), run.values)
         lineage = restore(core, records, point, run.started.code, [tracker] if tracker else [])
         if unverified := core.choices.unverified:
-            note = TASK_RESAMPLED_NOTE if run.spec.task else "those that had ended run again"
-            _log.warning("trials_resampled", first=min(unverified), last=max(unverified), so=note)
+            first, last = min(unverified), max(unverified)
+            if run.spec.task:  # its trials cannot be repeated
+                raise BadInput(
+                    f"the release that started {run.files.run} had not saved the hyperparameters of trials {first} to "
+                    f"{last}, and this machine samples other values, to which their scores do not belong. Resume the "
+                    "search with its original machine type and library versions, or start a new one"
+                )
+            Warn.RECOVERED.emit("trials_resampled", first=first, last=last, so="those that had ended run again")
         needed = {ref for ref in find_live_refs(core) if is_restored(ref)}
         run.shared.remove(set(run.shared.names()) - needed)  # drop a killed engine's unreferenced values
         return core, lineage.plan(needed, run.values, find_idle_refs(core, run.values))
@@ -92,19 +95,16 @@ def _restore_from(run: OpenRun, points: Sequence[RestorePoint], tracker: Tracker
         raise
 
 
-def watch_data(run: OpenRun, core: Core, pool: Pool | None) -> Sequence[Observer]:
-    """Warn if a resumed run's data have changed. Only a pool in this process makes the engine load them."""
+def require_same_data(watch: DataWatch, executor: DirectExecutor) -> None:
+    """Compare a resumed run's data with its record, on a worker if it has any. Raises DataChanged."""
 
-    def warn(splits: Sequence[str]) -> None:
-        if splits:
-            _log.warning("data_changed", splits=", ".join(splits), so=DATA_CHANGED_NOTE)
+    def execute(work: Work) -> Mapping[str, float]:
+        if executor.pool is None:
+            return executor.execute_here(work)[1]
+        result = executor.pool.execute([work], executor.patience_s).get(work.id)
+        return result.metrics if result else {}
 
-    if not run.spec.task or pool is None:
-        return ()
-    if isinstance(pool, RemotePool):
-        return [DataChangeWatch(core, warn)]
-    warn(find_changed_splits(core, run.local()))
-    return ()
+    watch.require_same_data(execute)
 
 
 def recompute(recomputation: Recomputation, executor: DirectExecutor, keep: Collection[Ref], cause: str) -> None:
@@ -185,4 +185,6 @@ def _log_changes(run: OpenRun, points: Sequence[RestorePoint]) -> None:
         return
     run.local()  # imports the task from its original location
     if files := find_changed_sources(run.spec.task, run.started.sources):
-        _log.warning("task_changed", files=", ".join(files), so="the rest of the run uses the changed task code")
+        Warn.AS_WRITTEN.emit(
+            "task_changed", files=", ".join(files), so="the rest of the run uses the changed task code"
+        )

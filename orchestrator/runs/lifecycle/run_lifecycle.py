@@ -61,8 +61,8 @@ from ripieno.orchestrator.runs.lifecycle.restore_from_journal import (
     log_device_change,
     recompute,
     recover_optimizer_state,
+    require_same_data,
     restore_core,
-    watch_data,
 )
 from ripieno.orchestrator.runs.lifecycle.result_preloading import ResultPreloader
 from ripieno.orchestrator.runs.lifecycle.run_backup import back_up_run
@@ -88,6 +88,7 @@ from ripieno.orchestrator.runs.lifecycle.worker_start import (
     await_workers,
     check_replacements,
 )
+from ripieno.orchestrator.runs.replay.dataset_change_detection import DataWatch
 from ripieno.orchestrator.runs.replay.journal_replay import ReplayCheck, build_replay_core
 from ripieno.orchestrator.runs.replay.mlflow_sync import retry_registration
 from ripieno.orchestrator.runs.replay.stored_run_reader import (
@@ -198,6 +199,7 @@ def resume(
     resources: Resources | None = None,
     *,
     memory: MemoryOverrides | None = None,
+    allow_changed_data: bool = False,
     open_pool: OpenPool,
     observers: Sequence[Observer] = (),
     stop: Stop | None = None,
@@ -212,8 +214,10 @@ def resume(
     Args:
         resources: New resources; None keeps the original ones.
         memory: New settings that only affect memory.
+        allow_changed_data: Continue on changed data, even if the run's own spec does not allow that.
 
     Raises:
+        DataChanged: The data differ from those that the run has read.
         JournalHeld: Another engine is running it.
         JournalDamaged: Neither a valid snapshot nor a complete journal remains.
     """
@@ -233,6 +237,7 @@ def resume(
             spec = parse_stored(started.spec)
             spec = spec.resume_with(resources or spec.resources).model_copy(update={"state": str(files.state)})
             spec = with_memory_overrides(spec, memory or MemoryOverrides())
+            spec = spec.model_copy(update={"allow_changed_data": True}) if allow_changed_data else spec
             _configure_torch(spec)
             with (
                 back_up_run(spec, files, journal, is_stage=bool(started.parent), stopped=stop or bool) as backup,
@@ -299,6 +304,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
         try:
             with keep_missed_calls():
                 restored, lost = (core, None) if core else restore_core(run, tracker)
+            data_watch = DataWatch(run.spec, run.files.path, restored, is_resumed=resumed)
             # the workers of a finished run still describe its model
             pool = None if restored.finished and not run.spec.task else _open_pool(run, hooks, executor, workers)
             if tracker and isinstance(pool, RemotePool):
@@ -307,7 +313,8 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             if isinstance(pool, RemotePool) and start_reporter.can_requeue:
                 await_workers(restored, pool, hooks.stop)
             device = _check_device(run, restored, executor) if resumed else ""
-            data_watch = watch_data(run, restored, pool) if resumed else ()
+            if lost is not None and (lost.work_items or not restored.finished):
+                require_same_data(data_watch, executor)
             if lost is not None:
                 with abandon_without_workers(hooks.stop):
                     recompute(lost, executor, find_live_refs(restored), "the previous engine")
@@ -321,7 +328,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
                 tracker.follow(run.verb.children(run.spec, core.strategy))
             watching = [*hooks.observers, *recording, callbacks, preloader, WarningLog(run.verb, core.strategy)]
             watching[:0] = record_validations(run.spec, core.strategy, output.add_record)
-            watching += data_watch
+            watching.append(data_watch)
             watching.append(CheckpointFiles(run, core.strategy, writer, callbacks.report_checkpoint))
             if isinstance(pool, RemotePool) and follows_demand(run.spec):
                 watching.insert(0, DemandPublisher(core, partial(setattr, pool, "demand")))

@@ -143,7 +143,9 @@ class _Launcher:
         names = list_stage_names(chain, parent)
         stage = replace(self, has_next_stage=run != names[-1])
         spec = with_memory_overrides(spec, get_memory_overrides(chain, names.index(run)))
-        return stage.resume(spec, files.path) if has_started(files) else stage.start(spec, run, parent)
+        if not has_started(files):
+            return stage.start(spec, run, parent)
+        return stage.resume(spec.model_copy(update={"allow_changed_data": chain.allow_changed_data}), files.path)
 
     def start(self, spec: Spec, name: str | None, parent: str = "") -> Outcome:
         return self._run_observed(
@@ -151,9 +153,8 @@ class _Launcher:
         )
 
     def resume(self, spec: Spec, folder: Path) -> Outcome:
-        return self._run_observed(
-            spec, partial(run_lifecycle.resume, folder, spec.resources, memory=get_memory_overrides(spec))
-        )
+        execute = partial(run_lifecycle.resume, folder, spec.resources, memory=get_memory_overrides(spec))
+        return self._run_observed(spec, partial(execute, allow_changed_data=spec.allow_changed_data))
 
     def _run_observed(self, spec: Spec, execute: Callable[..., Outcome]) -> Outcome:
         def run_engine(observers: Sequence[Observer], stop: Stop) -> Outcome:

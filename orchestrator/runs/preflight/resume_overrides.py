@@ -1,4 +1,4 @@
-"""Changing a stored spec on resume: its `resources`, and the keys that only affect memory."""
+"""Changing a stored spec on resume: its `resources`, `allow_changed_data`, and the keys that only affect memory."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Problem, SpecInvalid, collapse_lines
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides
 
-RESOURCES = "resources"
+RESOURCES, CHANGED_DATA = "resources", "allow_changed_data"
 
 
 def override_resources(spec: Spec, overrides: Sequence[str]) -> Spec:
@@ -48,7 +48,8 @@ def apply_resume_overrides(spec: Spec, data: Mapping[str, Any], overrides: Seque
     problems = [*source.problems, *broken]
     for override in settled:
         key = _get_key(override)
-        allowed = ", ".join((RESOURCES, MICRO_BATCH, *MEMORY_KEYS) if _has_memory_keys(spec) else [RESOURCES])
+        keys = RESOURCES, MICRO_BATCH, *MEMORY_KEYS, CHANGED_DATA
+        allowed = ", ".join(name for name in keys if may_change(spec, name))
         why = f"{key}: cannot change after the run has started. Only these can be changed: {allowed}."
         if spec.search is not None and key.startswith("search."):
             why += " `ripieno steer` changes the budget. For other keys, start a run with --set search.extends=RUN."
@@ -59,8 +60,8 @@ def apply_resume_overrides(spec: Spec, data: Mapping[str, Any], overrides: Seque
 
 
 def adopt_changes(stored: Spec, changed: Spec) -> Spec:
-    """Return a stored spec with the resources and the keys for memory of another version of it."""
-    resumed = stored.model_copy(update={RESOURCES: changed.resources})
+    """Return a stored spec with those keys of another version of it that a resume may change."""
+    resumed = stored.model_copy(update={RESOURCES: changed.resources, CHANGED_DATA: changed.allow_changed_data})
     if not _has_memory_keys(stored):
         return resumed
     stages = ((preview_stage(stored, stage), preview_stage(changed, stage)) for stage in range(len(stored.then) + 1))
@@ -70,7 +71,7 @@ def adopt_changes(stored: Spec, changed: Spec) -> Spec:
 def may_change(spec: Spec, key: str) -> bool:
     """Return whether a resume may change a key such as "train.micro_batch_size"."""
     keys = key.split(".")
-    if keys[0] == RESOURCES:
+    if keys[0] == RESOURCES or (key == CHANGED_DATA and spec.task):
         return True
     is_for_memory = keys[0] in MEMORY_KEYS or (keys[-1] == MICRO_BATCH and not {"model", "space"} & {*keys})
     return is_for_memory and _has_memory_keys(spec)

@@ -13,6 +13,7 @@ from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 from ripieno.orchestrator.runtime.user_code.working_directory import isolate_user_code
 from ripieno.orchestrator.runtime.verb_operations import REPEAT_LEASE
+from ripieno.orchestrator.runtime.workers.data_versions import report_data_digests
 from ripieno.orchestrator.runtime.workers.model_loading import open_previous
 from ripieno.orchestrator.runtime.workers.multi_rank_worker import make_gang_executor, route_to_gang
 from ripieno.orchestrator.runtime.workers.work_item_execution import make_executor
@@ -46,7 +47,8 @@ class LocalTask:
         self._spec, self._paths, self._device = spec, tuple(paths), device
         add_import_paths(*paths)
         overrides = get_memory_overrides(spec)
-        task = load_task(spec.worker_task, compute=overrides.apply(spec.compute))
+        with report_data_digests():
+            task = load_task(spec.worker_task, compute=overrides.apply(spec.compute))
         batch, precision = spec.evaluation_batch_size, spec.evaluation_precision
         division = BatchDivision(overrides.pass_sizes)
         self._context = Context(

@@ -35,10 +35,12 @@ from ripieno.orchestrator.engine.core.messages import (
     Ref,
     Work,
 )
+from ripieno.orchestrator.engine.storage.data_record import COMPARE_DATA
 from ripieno.orchestrator.engine.worker_pools.executor_interface import ONLY_OUTPUTS, Execute, WorkFailed
 from ripieno.orchestrator.errors import ValueConflict, ValueMissing
 from ripieno.orchestrator.runtime.strategy.model_evaluation import EVALUATIONS
 from ripieno.orchestrator.runtime.verb_operations import RUN_FEDERATED_TRIAL, RUN_FLOWER_OPERATION
+from ripieno.orchestrator.runtime.workers.data_versions import compare_data
 from ripieno.orchestrator.runtime.workers.model_loading import open_previous
 from ripieno.trainers import Context, Tensors, run_kind
 from ripieno.trainers.determinism import explain_nondeterminism, get_determinism, machine
@@ -77,6 +79,8 @@ def run_operation(kind: str, inputs: Mapping[str, Tensors], params: Mapping[str,
         operation: Kind = resolve_name(RUN_FEDERATED_TRIAL)
     elif kind in (FLOWER_ROUND, FLOWER_SERVER, FLOWER_CLIENT) or _prepares_flower(kind, params, context):
         operation = partial(resolve_name(RUN_FLOWER_OPERATION), kind)
+    elif kind == COMPARE_DATA and not context.is_site:
+        return compare_data(inputs, params, context)
     else:
         operation = partial(run_kind, kind)
     return context.division.run(params, lambda own: operation(inputs, own, context))

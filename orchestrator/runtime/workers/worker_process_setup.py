@@ -103,6 +103,7 @@ def init_worker_context(training: TaskSettings, role: str = WORKER) -> Context:
 
     Raises RuntimeError if the device is unavailable. Errors from importing the task propagate.
     """
+    from ripieno.orchestrator.runtime.workers.data_versions import report_data_digests
     from ripieno.trainers import (
         Context,
         claim_generators,
@@ -126,7 +127,8 @@ def init_worker_context(training: TaskSettings, role: str = WORKER) -> Context:
     if training.gpu_fraction < 1:
         limit_memory(device, training.gpu_fraction)
     add_import_paths(*training.folders)
-    task: Any = load_task(training.task, compute=training.compute)
+    with report_data_digests():
+        task: Any = load_task(training.task, compute=training.compute)
     if training.data:
         task.folder = Path(training.data)
     batch, precision = training.evaluation_batch, training.evaluation_precision

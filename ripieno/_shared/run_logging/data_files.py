@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,7 +14,7 @@ from typing import Any, NamedTuple
 from ripieno._shared.run_logging.scope import get_run_destination
 from ripieno._shared.run_logging.script_startup.ripieno_audit_hook import add_file_listener
 
-STAMPS_FIELD = "data_files"
+STAMPS_FIELD, DIGESTS_FIELD = "data_files", "data_digests"
 STAMPS_PER_RECORD = 50
 
 
@@ -36,6 +37,9 @@ class WatchedFiles:
 
 
 _watchers: list[WatchedFiles] = []
+
+data_listeners: list[Callable[[WatchedFiles, int], None]] = []
+"""Functions that get the files of each `reading_data` block, and the `time_ns` at which it began."""
 
 
 def report_data_files(files: Sequence[Path]) -> None:
@@ -77,9 +81,22 @@ def watch_files(watched: WatchedFiles | None = None) -> Iterator[WatchedFiles]:
         _watchers.remove(watched)
 
 
+@contextmanager
+def reading_data() -> Iterator[None]:
+    """Mark a block in which a task may read its data."""
+    if not data_listeners:
+        yield
+        return
+    began_ns = time.time_ns()
+    with watch_files() as watched:
+        yield
+    for listener in data_listeners if watched.opened or watched.reported else ():
+        listener(watched, began_ns)
+
+
 def _note_open(event: str, arguments: tuple[Any, ...]) -> None:
     if _watchers and event == "open" and not isinstance(arguments[0], int):
         path, _, flags = arguments
-        for watcher in _watchers:
+        for watcher in tuple(_watchers):  # a loader's thread may add its own
             files = watcher.wrote if flags & (os.O_TRUNC | os.O_WRONLY) else watcher.opened
             files.add(Path(os.fsdecode(path)))

@@ -6,20 +6,24 @@ import hashlib
 import site
 import sysconfig
 from collections.abc import Collection, Iterable
-from functools import lru_cache
+from math import inf
 from pathlib import Path
+from time import monotonic
+
+import msgspec
 
 from ripieno._shared.run_logging.data_files import WatchedFiles, name_file
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.orchestrator.tracking.dataset_record import MISSING, FileRecord
 from ripieno.trainers.data.prediction_inputs import MEDIA_SUFFIXES
 from ripieno.trainers.tabular_files.path_resolution import COMPRESSIONS, FORMATS, get_suffix
 
+CHANGED, MISSING = "changed", "missing"
 BUDGET_BYTES = 1 << 30
 MAX_SAMPLED_FILES = 256
 MAX_WHOLE_FILES = 20_000
 BLOCKS = 16
 BLOCK_BYTES = 1 << 16
+SAMPLED_BYTES = BLOCKS * BLOCK_BYTES
 
 TABLE_SUFFIXES = frozenset({*FORMATS, ".npy", ".npz", ".h5", ".hdf5", ".xlsx"} - {".json"})
 """Suffixes that mean data even while a model is being built."""
@@ -29,6 +33,26 @@ DATA_SUFFIXES = TABLE_SUFFIXES.union(
     COMPRESSIONS,
     *MEDIA_SUFFIXES.values(),
 )
+
+
+_digests: dict[tuple[Path, int, int, int], str] = {}  # of large files, by version; splits often share one
+
+
+class FileRecord(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A data file. One with a `problem`, `CHANGED` or `MISSING`, has no size and no digest."""
+
+    name: str
+    size_bytes: int = 0
+    sha256: str = ""
+    sampled_sha256: str = ""
+    problem: str = ""
+
+    def describe(self) -> str:
+        if self.sha256:
+            return f"{self.name} (sha256 {self.sha256[:12]})"
+        if self.sampled_sha256:
+            return f"{self.name} (sampled digest {self.sampled_sha256[:12]})"
+        return f"{self.name} ({self.problem or 'size only'})"
 
 
 def select_data_files(watched: WatchedFiles, suffixes: Collection[str] = DATA_SUFFIXES) -> set[str]:
@@ -69,23 +93,34 @@ def hash_files(names: Iterable[str]) -> list[FileRecord]:
     return sorted(records, key=lambda record: record.name)
 
 
-def hash_file(name: str, *, whole: bool, sampled: bool) -> FileRecord:
-    """Describe a file, with a digest of all its bytes, of evenly spaced blocks, or of neither."""
+def hash_file(name: str, *, whole: bool, sampled: bool, deadline_s: float = inf) -> FileRecord:
+    """Describe a file, with a digest of all its bytes, of evenly spaced blocks, or of neither.
+
+    Args:
+        deadline_s: The `monotonic` time at which the digest of all bytes is given up.
+    """
     file = Path(name).absolute()
     try:
         if not file.is_file():
             return FileRecord(name, problem=MISSING)
         status = file.stat()
-        sha256 = _hash_whole(file, (status.st_ino, status.st_size, status.st_ctime_ns)) if whole else ""
+        version = file, status.st_ino, status.st_size, status.st_ctime_ns
+        sha256 = (_digests.get(version) or _hash_whole(file, deadline_s)) if whole else ""
+        if sha256 and status.st_size > SAMPLED_BYTES:
+            _digests[version] = sha256
         return FileRecord(name, status.st_size, sha256, _hash_blocks(file, status.st_size) if sampled else "")
     except OSError:
         return FileRecord(name, problem=MISSING)
 
 
-@lru_cache(maxsize=256)  # splits often share a file
-def _hash_whole(file: Path, version: tuple[int, ...]) -> str:
+def _hash_whole(file: Path, deadline_s: float) -> str:
+    digest = hashlib.sha256()
     with file.open("rb") as opened:
-        return hashlib.file_digest(opened, "sha256").hexdigest()
+        while piece := opened.read(SAMPLED_BYTES):
+            if monotonic() > deadline_s:
+                return ""
+            digest.update(piece)
+    return digest.hexdigest()
 
 
 def _hash_blocks(file: Path, size_bytes: int) -> str:
