@@ -8,6 +8,7 @@ import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from hashlib import sha256
+from itertools import takewhile
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -15,6 +16,7 @@ from typing import Any
 import msgspec
 
 from ripieno.cluster.text_sanitizing import HIDDEN, sanitize_cell
+from ripieno.orchestrator.engine.storage.withheld_values import Keys
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.runs.location.entry_points import RERUN, Call
 from ripieno.orchestrator.runs.preflight.locate_spec import locate_spec
@@ -30,6 +32,9 @@ from ripieno.orchestrator.tracking.code_record import PACKAGES, RECORD, SOURCES,
 PLACE_KEYS = ("state", "storage", "schedule")
 """Spec keys that belong to the first run's machine or queue."""
 
+ALTERED = ".redacted"
+"""Suffix of the copy of a file from which credentials were removed. Under its own name, it would be executed."""
+
 KEPT_TRACKING_KEYS = ("experiment", "tags", "trial_runs", "upload_code")
 
 
@@ -37,7 +42,8 @@ def prepare_rerun(reference: str, overrides: Sequence[str]) -> dict[str, Any]:
     """Download a run's code into the working directory, say what will be executed, and return the new run's spec.
 
     Raises:
-        BadInput: MLflow lacks the run or some of its code, or a different file is in the way. Nothing was executed.
+        BadInput: MLflow lacks the run, or the original of a file or value, or a different file is in the way. Nothing
+            was executed.
     """
     uri = _find_server(overrides)
     with TemporaryDirectory() as temporary:
@@ -46,16 +52,20 @@ def prepare_rerun(reference: str, overrides: Sequence[str]) -> dict[str, Any]:
         record, origin, stored = _read_download(reference, download)
         _install_files(reference, record, download / SOURCES)
         packages = (download / PACKAGES).read_text(errors="replace").split()
-    if (stored.get("search") or {}).get("pickled"):
+    data, is_pickled = _make_spec(stored, reference, uri), (stored.get("search") or {}).get("pickled")
+    if requests := [*_ask_for_files(record), *(() if is_pickled else _ask_for_values(record, data, overrides))]:
+        lines = "".join(f"\n  {sanitize_cell(request)}" for request in requests)
+        raise BadInput(
+            f"MLflow does not have all of {reference} as it ran. Supply these, and repeat the command:{lines}"
+        )
+    if is_pickled:
         raise BadInput(
             f"{reference} searched over the Python objects of a script or notebook, so only that can repeat it. "
             + (f"Its code is now here; run: python {shlex.quote(record.script)}" if record.script else "Run it again.")
         )
-    data = _make_spec(stored, reference, uri)
     for sentence in _describe_rerun(record, origin, packages):
         print(sanitize_cell(sentence), file=sys.stderr, flush=True)
     spec = check_statically(data, overrides)
-    _require_secrets(reference, spec.model_dump(mode="json"))
     activate_environment(spec, Path(spec.state))
     add_import_paths(*(Path.cwd() / path for path in (*record.paths, ".")))
     comparison = query_run(reference, uri, "data", spec.task).strip() if spec.task else ""
@@ -63,14 +73,36 @@ def prepare_rerun(reference: str, overrides: Sequence[str]) -> dict[str, Any]:
     return data
 
 
-def _require_secrets(reference: str, value: Any, keys: tuple[str, ...] = ()) -> None:
-    """Raise BadInput if the spec still has a value that was hidden from MLflow."""
-    if isinstance(value, dict | list):
-        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
-            _require_secrets(reference, inner, (*keys, str(key)))
-    elif isinstance(value, str) and keys[0] != "tracking" and HIDDEN in (value, value.partition("=")[2]):
-        name = ".".join(keys)
-        raise BadInput(f"{name} of {reference} is a secret, which MLflow does not have. Pass it with --set {name}=…")
+def _ask_for_values(record: CodeRecord, data: Mapping[str, Any], overrides: Sequence[str]) -> Iterator[str]:
+    """Yield a request for each value of the spec that MLflow has hidden or altered, unless an override replaces it."""
+    given = [tuple(override.partition("=")[0].strip().split(".")) for override in overrides]
+    for keys, value in _iter_strings(data):
+        may_be_altered = HIDDEN in value or "://" in value  # a URI loses its user name without a mark
+        is_unsafe = may_be_altered if record.hidden is None else list(keys) in record.hidden
+        names = tuple(map(str, keys))
+        is_unused = names[0] == "tracking" or any(names[: len(prefix)] == prefix for prefix in given)
+        if is_unsafe and not is_unused:
+            settable = ".".join(takewhile(lambda name: "." not in name, names))
+            state = "may have been altered to" if record.hidden is None else "was altered to"
+            yield f"{'.'.join(names)} {state} {value!r:.200}; pass the original with --set {settable}=…"
+
+
+def _iter_strings(value: Any, keys: Keys = ()) -> Iterator[tuple[Keys, str]]:
+    if isinstance(value, str):
+        yield keys, value
+    elif isinstance(value, Mapping | list):
+        for key, inner in value.items() if isinstance(value, Mapping) else enumerate(value):
+            yield from _iter_strings(inner, (*keys, key))
+
+
+def _ask_for_files(record: CodeRecord) -> Iterator[str]:
+    """Yield a request for each file whose original is neither in MLflow nor in the working directory."""
+    for name, file in record.files.items():
+        is_altered = file.redacted and _hash_file(Path(name)) in ("", file.sha256)
+        if is_altered and not file.withheld:
+            yield f"{name} was altered; copy the original here, or restore the values in {name}{ALTERED} and rename it"
+        elif is_altered or not Path(name).exists():
+            yield f"{name} was not uploaded, because {file.withheld}; copy it into this folder"
 
 
 def _find_server(overrides: Sequence[str]) -> str:
@@ -103,16 +135,13 @@ def _install_files(reference: str, record: CodeRecord, sources: Path) -> None:
         elif not file.withheld:
             if _hash_file(sources / name) != file.sha256:
                 raise BadInput(f"the artifact {name} of {reference} is missing or has changed; run it from its project")
-            new[name] = file
+            if not (file.redacted and os.path.lexists(name + ALTERED)):
+                new[name] = file
     for name, file in new.items():
-        Path(name).parent.mkdir(parents=True, exist_ok=True)
-        Path(name).touch(0o777 if file.executable else 0o666)
-        Path(name).write_bytes((sources / name).read_bytes())
-    if missing := [name for name in record.files if not Path(name).exists()]:
-        raise BadInput(
-            f"MLflow does not have {name_files(missing, '.')} of {reference}, because "
-            f"{record.files[missing[0]].withheld}. Copy the missing files into this folder, and repeat the command."
-        )
+        target = Path(name + ALTERED * file.redacted)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        target.touch(0o777 if file.executable else 0o666)
+        target.write_bytes((sources / name).read_bytes())
 
 
 def _hash_file(file: Path) -> str:
@@ -143,7 +172,7 @@ def _describe_rerun(record: CodeRecord, tags: Mapping[str, str], packages: Seque
     if (versions := tags.get("ripieno.code_versions", "1")) != "1":
         yield f"The run had {versions} versions of its code; this is the last."
     if redacted := [name for name, file in record.files.items() if file.redacted]:
-        yield f"Credentials were removed from {name_files(redacted, '.')}."
+        yield f"Your own {name_files(redacted, '.')} cannot be compared with the run's, which had credentials."
     installed = list_packages()
     recorded = (package.partition("==") for package in packages)
     if others := [

@@ -17,6 +17,7 @@ from ripieno.orchestrator.engine.storage.code_copies import find_owner, read_cop
 from ripieno.orchestrator.engine.storage.git_status import DIRTY, mark_dirty
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.uris import redact_source
+from ripieno.orchestrator.engine.storage.withheld_values import find_redacted, load_withheld
 from ripieno.orchestrator.runtime.user_code.used_sources import list_used_files
 from ripieno.orchestrator.tracking.params_and_tags import get_section
 
@@ -46,6 +47,7 @@ class CodeRecord(msgspec.Struct, frozen=True):
         external_commits: Those of the folders below `EXTERNAL`.
         paths: The import folders.
         script: The program that started the run from Python, or "".
+        hidden: The keys of each value that the uploaded spec hides or alters. None in the records of earlier releases.
     """
 
     commit: str
@@ -54,6 +56,7 @@ class CodeRecord(msgspec.Struct, frozen=True):
     paths: list[str]
     script: str
     files: dict[str, SourceRecord]
+    hidden: list[list[str | int]] | None = None
 
 
 def name_artifacts(version: int) -> str:
@@ -90,6 +93,7 @@ def write_record(version: Path, run: RunFolder, started: Started, target: Path) 
         paths=[*dict.fromkeys(filter(None, paths))],
         script=layout.name(script) if script in owners else "",
         files=files,
+        hidden=[list(keys) for keys in find_redacted(started.spec) | load_withheld(run)],
     )
     (target / RECORD).write_bytes(msgspec.json.format(msgspec.json.encode(record)))
     (target / PACKAGES).write_text("".join(f"{name}=={number}\n" for name, number in list_packages().items()))
@@ -112,7 +116,7 @@ def _share_file(sources: SourceFiles, file: str, target: Path | None) -> SourceR
     shared = redact_source(file, content.data)
     digest = sha256(shared).hexdigest()
     if target is None:
-        return SourceRecord(digest, withheld="tracking.upload_code is false")
+        return SourceRecord(digest, withheld="tracking.upload_code is false", redacted=shared != content.data)
     target.parent.mkdir(parents=True, exist_ok=True)
     target.write_bytes(shared)
     return SourceRecord(digest, redacted=shared != content.data, executable=content.is_executable)

@@ -39,7 +39,12 @@ def find_secrets(spec: Any) -> dict[Keys, str]:
     """Return the values of a dumped spec that its backup must not have."""
     if not behaviors.keeps_secrets_from_backups(look_up(spec, ("behavior",)) or behaviors.FIRST_BEHAVIOR):
         return {}
-    return {keys: value for keys, value in _iter_changes(spec, redact_spec(spec)) if _WITHHELD_KEY.match(_join(keys))}
+    return {keys: value for keys, value in find_redacted(spec).items() if _WITHHELD_KEY.match(_join(keys))}
+
+
+def find_redacted(spec: Any) -> dict[Keys, str]:
+    """Return the values of a dumped spec that `redact_spec` hides or alters."""
+    return dict(_iter_changes(spec, redact_spec(spec)))
 
 
 def hide_values(spec: Any) -> Any:
@@ -106,7 +111,7 @@ def require_values(files: RunFolder, spec: Any, run: str) -> None:
 
 
 def _iter_changes(value: Any, redacted: Any, keys: Keys = ()) -> Iterator[tuple[Keys, str]]:
-    if isinstance(value, str) and value != redacted:
+    if isinstance(redacted, str) and value != redacted:
         yield keys, value
     elif isinstance(redacted, dict | list):
         for key, inner in redacted.items() if isinstance(redacted, dict) else enumerate(redacted):
