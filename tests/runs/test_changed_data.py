@@ -131,7 +131,7 @@ class Editor:
 def test_an_edit_during_a_run_fails_it_only_if_a_worker_reads_the_file_again():
     expected = start(make_spec(), open_pool=open_pool)
     failed = start(make_spec(), open_pool=open_pool, observers=[Editor("sample.txt")])
-    assert (failed.outcome, "sample.txt" in failed.reason) == ("failed", True)
+    assert (failed.outcome, "sample.txt" in failed.reason) == ("failed", True), failed.reason
     Path("sample.txt").write_text(FILES["sample.txt"])
     unaffected = start(make_spec(), open_pool=open_pool, observers=[Editor("rows.csv")])
     assert unaffected.weights_sha256 == expected.weights_sha256

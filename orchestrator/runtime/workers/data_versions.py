@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from threading import RLock
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec
 
@@ -34,6 +34,12 @@ if TYPE_CHECKING:
 WHOLE_S, TOTAL_S = 2.5, 4.0
 """The time after which files are only sampled, and after which they are left out."""
 
+FIRST_BLOCKS = 8  # those that load the task and its splits are among them
+TICK_NS = 10_000_000  # a file's time of modification may lag behind the clock by this much
+
+Block: TypeAlias = tuple[int, int]
+"""The `time_ns` at the start and end of a `reading_data` block."""
+
 
 class _DigestReporter:
     """Sends each version of a data file to the run that this process works for. Thread-safe."""
@@ -41,6 +47,7 @@ class _DigestReporter:
     def __init__(self) -> None:
         self._destination: Destination | None = None
         self._seen: dict[str, tuple[int, int] | None] = {}  # size and time of modification; None for the task's own
+        self._first_blocks: list[Block] = []
         self._spent_s = 0.0
         self._renew_lock()
         os.register_at_fork(
@@ -51,19 +58,22 @@ class _DigestReporter:
         self._lock = RLock()
 
     def __call__(self, watched: WatchedFiles, began_ns: int) -> None:
-        if (destination := get_run_destination()) is None:
+        block = began_ns, time.time_ns()
+        if len(self._first_blocks) < FIRST_BLOCKS:
+            self._first_blocks.append(block)
+        if not (watched.opened or watched.reported) or (destination := get_run_destination()) is None:
             return
         with self._lock:
             if destination is not self._destination:
                 self._destination, self._seen, self._spent_s = destination, {}, 0.0
             if self._spent_s < TOTAL_S:
                 zero_s = time.monotonic() - self._spent_s
-                versions = self._describe_new(watched, began_ns, zero_s)
+                versions = self._describe_new(watched, block, zero_s)
                 self._spent_s = time.monotonic() - zero_s
                 for start in range(0, len(versions), STAMPS_PER_RECORD):
                     destination({DIGESTS_FIELD: msgspec.to_builtins(versions[start : start + STAMPS_PER_RECORD])}, None)
 
-    def _describe_new(self, watched: WatchedFiles, began_ns: int, zero_s: float) -> list[FileVersion]:
+    def _describe_new(self, watched: WatchedFiles, block: Block, zero_s: float) -> list[FileVersion]:
         new = {}
         for name in select_data_files(watched):
             if time.monotonic() > zero_s + WHOLE_S and new:
@@ -72,7 +82,7 @@ class _DigestReporter:
                 status = Path(name).stat()
                 stamp = status.st_size, status.st_mtime_ns
                 is_first = name not in self._seen and len(self._seen) < MAX_FILES
-                if is_first and _is_made_by_task(status.st_mtime_ns, began_ns):
+                if is_first and _is_made_by_task(status.st_mtime_ns, [block, *self._first_blocks]):
                     self._seen[name] = None
                 elif is_first or self._seen.get(name) not in (None, stamp):
                     self._seen[name] = new[name] = stamp
@@ -96,7 +106,7 @@ def compare_data(inputs: Mapping[str, Tensors], params: Mapping[str, Any], conte
     for split in Split:
         if split in params["splits"]:
             metrics |= context.fingerprint_split(split)
-    zero_s, present = time.monotonic(), []
+    zero_s, blocks, present = time.monotonic(), [(began_ns, time.time_ns())], []
     for number, recorded in enumerate(msgspec.convert(params["files"], list[FileVersion])):
         if time.monotonic() > zero_s + WHOLE_S:
             break
@@ -105,7 +115,7 @@ def compare_data(inputs: Mapping[str, Tensors], params: Mapping[str, Any], conte
         except OSError:
             metrics[f"{MISSING_FILE}{number}"] = 1.0
         else:
-            if not _is_made_by_task(status.st_mtime_ns, began_ns):
+            if not _is_made_by_task(status.st_mtime_ns, blocks):
                 present.append((status.st_mtime_ns == recorded.modified_ns, status.st_size, number, recorded))
     for _, size_bytes, number, recorded in sorted(present):  # first those that look modified, and the small ones
         now = _read_version(recorded.name, 0, size_bytes, zero_s, whole=bool(recorded.sha256))
@@ -114,9 +124,9 @@ def compare_data(inputs: Mapping[str, Tensors], params: Mapping[str, Any], conte
     return {}, metrics
 
 
-def _is_made_by_task(modified_ns: int, began_ns: int) -> bool:
+def _is_made_by_task(modified_ns: int, blocks: Iterable[Block]) -> bool:
     """Return True for a file that was written while the data were loaded, as a cache is."""
-    return began_ns <= modified_ns <= time.time_ns()
+    return any(began_ns - TICK_NS <= modified_ns <= ended_ns for began_ns, ended_ns in blocks)
 
 
 def _read_version(

@@ -90,7 +90,7 @@ def reading_data() -> Iterator[None]:
     began_ns = time.time_ns()
     with watch_files() as watched:
         yield
-    for listener in data_listeners if watched.opened or watched.reported else ():
+    for listener in data_listeners:
         listener(watched, began_ns)
 
 
