@@ -21,7 +21,10 @@ from ripieno.orchestrator.engine.tensor_store import memory_budget
 from ripieno.orchestrator.runs.lifecycle import run_storage_handles
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight import check
+from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
+from ripieno.testing.local_launcher import LocalProcesses
 from tests.support.digits_runs import open_inline_pool
+from tests.support.fork_server import get_fork_server
 
 pytestmark = pytest.mark.integration
 
@@ -87,6 +90,47 @@ def test_memory_does_not_follow_the_number_of_trials_clients_or_sources(verb):
     weights, copies = run("bounded", verb, 40)
     assert weights == expected
     assert copies < 24 < unbounded
+
+
+class Vandal:
+    """Deletes or cuts short the spilled files, whenever there are some, up to three times."""
+
+    def __init__(self, damage):
+        self.rounds, self._damage = 0, damage
+
+    def observe(self, batch, actions):
+        if self.rounds < 3 and len(files := [*Path("runs/damaged/.spilled").glob("[!.]*")]) > 4:
+            self.rounds += 1
+            for file in files:
+                self._damage(file)
+
+
+def cut_short(file):
+    content = file.read_bytes()[:100]
+    file.unlink()  # a process may have mapped it
+    file.write_bytes(content)
+
+
+def open_processes(*run):
+    return open_remote_pool(*run, LocalProcesses(get_fork_server()))
+
+
+@pytest.mark.parametrize(
+    ("verb", "damage", "open_pool"),
+    [
+        ("search", Path.unlink, open_inline_pool),
+        ("federate", cut_short, open_inline_pool),
+        pytest.param("merge", Path.unlink, open_inline_pool, marks=pytest.mark.soak),
+        pytest.param("search", cut_short, open_processes, marks=pytest.mark.soak),
+    ],
+)
+def test_lost_spilled_values_are_computed_again(verb, damage, open_pool):
+    spec = {"task": f"{__name__}:Wide", verb: {"workers": 1, **VERBS[verb](20)}, "tracking": {"enabled": False}}
+    expected = start(check(spec), open_pool=open_pool).weights_sha256
+    outcome = start(check(spec), open_pool=open_pool, name="damaged", observers=[vandal := Vandal(damage)])
+    assert vandal.rounds
+    assert (outcome.outcome, outcome.weights_sha256) == ("done", expected), outcome.reason
+    assert not outcome.metrics.get("failed")
 
 
 def test_a_search_goes_on_while_the_disk_is_full(monkeypatch):

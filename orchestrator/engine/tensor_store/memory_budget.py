@@ -41,6 +41,7 @@ class MemoryBudget:
         self._folder, self._workers = folder, workers
         self._most_bytes = min(MAX_BYTES, int(MAX_SHARE * shutil.disk_usage(folder.path).total))
         self._sizes: dict[Ref, int] = {}  # of the values in memory, oldest first
+        self._spilled: dict[Ref, int] = {}  # the sizes of those on the disk
         self._total_bytes = self._largest_bytes = 0
         self._has_failed = False
         self._lock = Lock()
@@ -66,7 +67,20 @@ class MemoryBudget:
 
     def forget(self, refs: Iterable[Ref]) -> None:
         with self._lock:
-            self._total_bytes -= sum(self._sizes.pop(ref, 0) for ref in refs)
+            for ref in refs:
+                self._total_bytes -= self._sizes.pop(ref, 0)
+                self._spilled.pop(ref, None)
+
+    def find_lost(self, refs: Iterable[Ref] | None = None) -> list[Ref]:
+        """Return those of the values, by default of all, whose files on the disk were deleted or cut short."""
+        with self._lock:
+            spilled = [ref for ref in (self._spilled if refs is None else refs) if ref in self._spilled]
+            return [ref for ref in spilled if not self._is_whole(ref)]
+
+    def _is_whole(self, ref: Ref) -> bool:
+        with suppress(KeyError):
+            return self._folder.size_bytes(ref) == self._spilled[ref]
+        return False
 
     def enforce(self, staying: Set[Ref] = frozenset()) -> None:
         """If the budget is exceeded, free a quarter of it. The `staying` values do not move, and so do not count.
@@ -84,6 +98,7 @@ class MemoryBudget:
                 try:
                     with suppress(KeyError):  # it was removed with a lost worker
                         self._folder.spill(ref)
+                        self._spilled[ref] = self._sizes[ref]
                 except OSError as error:
                     if not self._has_failed:
                         Warn.SLOWER.emit("values_not_moved", error=str(error))

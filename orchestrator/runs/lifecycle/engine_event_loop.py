@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -43,7 +43,7 @@ from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import (
 )
 from ripieno.orchestrator.engine.tensor_store.memory_budget import MemoryBudget
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
-from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.errors import RunFailed, ValueMissing
 from ripieno.orchestrator.runs.lifecycle.garbage_collection import collect_rarely
 from ripieno.trainers.weights.worker_local_tensor_placeholder import is_remote_ref
 
@@ -103,6 +103,7 @@ class Engine:
         take_orders: Returns its `EventBatch.orders`.
         drained: Called after the snapshot that follows an `EventBatch.drain`.
         check_batch: Called before a batch is journaled. If it raises, the batch is lost as in a kill.
+        recover: Computes values again that the budget has lost.
     """
 
     core: Core
@@ -119,6 +120,7 @@ class Engine:
     check_batch: Callable[[EventBatch], None] = lambda batch: None
     statistics: Statistics | None = None
     budget: MemoryBudget | None = None
+    recover: Callable[[Collection[Ref]], None] = lambda refs: None
     take_orders: Callable[[], Sequence[Order]] = tuple
     _drain: Literal["", "noticed", "saving"] = ""
     _pending: _PendingSnapshot | None = None
@@ -164,11 +166,12 @@ class Engine:
     def snapshot(self) -> None:
         """Finish any pending snapshot, then write a snapshot of the current state and wait for it."""
         self._advance_snapshot(wait=True)
-        self._begin_snapshot()
+        self._begin_snapshot(is_last=True)
         self._advance_snapshot(wait=True)
 
-    def _begin_snapshot(self) -> None:
+    def _begin_snapshot(self, *, is_last: bool = False) -> None:
         """Copy the state and start writing its values. Values are immutable, so rounds continue meanwhile."""
+        self._recover_spilled()
         began_s, needed = monotonic(), find_root_refs(self.core)
         state = to_json((self.core.state, self.core.strategy.state))
         statistics = self.statistics.encode() if self.statistics else {}
@@ -183,7 +186,12 @@ class Engine:
         def write_values() -> float | None:
             if collect(needed):
                 return None
-            self.values.persist(needed)
+            try:
+                self.values.persist(needed)
+            except ValueMissing:
+                if self.budget is None or is_last:
+                    raise
+                return None  # a spilled file was deleted meanwhile
             self.journal.sync()
             return monotonic() - began_s
 
@@ -253,6 +261,13 @@ class Engine:
         self._evicted -= used
         self._used |= used
 
+    def _recover_spilled(self, refs: Iterable[Ref] | None = None) -> None:
+        """If one of these values has lost its file, compute all lost ones again that are needed. Raises RunFailed."""
+        if self.budget and self.budget.find_lost(refs):
+            self.values.release(lost := self.budget.find_lost())
+            if needed := find_live_refs(self.core).intersection(lost):
+                self.recover(needed)
+
     def _list_budgeted_outputs(self, batch: EventBatch) -> list[Ref]:
         """Return the outputs in an unhandled event batch that the budget may move."""
         results = iter_current_results(self.core, batch)
@@ -301,6 +316,7 @@ class Engine:
             raise
         if shards:
             self._evict(shards)
+        self._recover_spilled(ref for assignment in actions.submit for ref in assignment.work.inputs.values())
         self._reload_inputs(actions.submit)
         if self.budget:
             self._keep_budget(self.budget, outputs, actions.submit)

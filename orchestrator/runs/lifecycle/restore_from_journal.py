@@ -125,20 +125,20 @@ def recompute(recomputation: Recomputation, executor: DirectExecutor, keep: Coll
         raise RunFailed(reason, traceback=error.failure.traceback) from error
 
 
-def recover_optimizer_state(run: OpenRun, executor: DirectExecutor, lost: Collection[Ref]) -> None:
-    """Recompute state that only a lost aggregator had, from the newest usable snapshot. Raises RunFailed."""
+def recover_values(run: OpenRun, executor: DirectExecutor, cause: str, lost: Collection[Ref]) -> None:
+    """Recompute values that were lost with `cause`, from the newest usable snapshot. Raises RunFailed."""
     live, problem = {*map(Ref, run.shared.names()), *lost}, ""
     for point in run.snapshots.points(run.journal):
         try:
             lineage = restore(
                 build_replay_core(run.spec, run.files), run.journal.records(point.since), point, run.started.code
             )
-            return recompute(lineage.plan(lost, run.values), executor, live, "the aggregator")
+            return recompute(lineage.plan(lost, run.values), executor, live, cause)
         except (ValueMissing, JournalDamaged) as error:
             problem = problem or str(error)
     raise RunFailed(
-        "the optimizer state was lost when the process that applies the updates (the aggregator) died, and cannot be "
-        f"recomputed: {problem.rstrip('.')}. Try `ripieno resume`; if that fails too, start a new run"
+        f"weights or optimizer state were lost with {cause}, and cannot be recomputed: {problem.rstrip('.')}. "
+        "Try `ripieno resume`; if that fails too, start a new run"
     )
 
 

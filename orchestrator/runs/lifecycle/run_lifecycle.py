@@ -60,7 +60,7 @@ from ripieno.orchestrator.runs.lifecycle.recovery_and_export_executor import Dir
 from ripieno.orchestrator.runs.lifecycle.restore_from_journal import (
     log_device_change,
     recompute,
-    recover_optimizer_state,
+    recover_values,
     require_same_data,
     restore_core,
 )
@@ -335,7 +335,9 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             if (
                 pool is None
                 or core.finished
-                or _drive_core(run, core, pool, hooks.stop, watching, callbacks, statistics, resumed_on=device)
+                or _drive_core(
+                    run, core, pool, hooks.stop, watching, callbacks, statistics, executor, resumed_on=device
+                )
             ):
                 ending = RunEnd("done")
                 write_model(run, ending, core.strategy, writer)
@@ -405,7 +407,7 @@ def _open_pool(run: OpenRun, hooks: RunHooks, executor: DirectExecutor, workers:
     if isinstance(pool, RemotePool):
         folder = Storage(locate_part("values", run.spec.storage, run.files)).folder
         pool.exports = ExportStorage(run.values.persist, run.values.offer, folder)
-        pool.recover = partial(recover_optimizer_state, run, executor)
+        pool.recover = partial(recover_values, run, executor, "the aggregator")
         if (command := run.spec.command) is not None:
             ends_hung = command.hang_restarts > 0
             pool.hang_detector = HangDetector(run.files, command.silence_s, pool.alerts.append, ends_hung=ends_hung)
@@ -435,6 +437,7 @@ def _drive_core(
     watching: Sequence[Observer],
     callbacks: CallbackRunner,
     statistics: TrainingStatistics | None,
+    executor: DirectExecutor,
     *,
     resumed_on: str,
 ) -> bool:
@@ -482,6 +485,7 @@ def _drive_core(
             engine.snapshot_due = lambda batch: interval.is_due(batch) and not threads.postpones_snapshot()
         engine.take_orders = inbox.take
         engine.budget = run.values.budget
+        engine.recover = partial(recover_values, run, executor, f"the files in {run.files.spilled}")
         engine.get_stop_request, callbacks.wake_engine = lambda: callbacks.stop_request, pool.interrupt
         if isinstance(pool, RemotePool):
             engine.drained = pool.drain_saved.set
