@@ -29,7 +29,7 @@ from ripieno.orchestrator.engine.worker_pools.export_storage import ExportStorag
 from ripieno.orchestrator.engine.worker_pools.in_process_pool import DebugPool
 from ripieno.orchestrator.engine.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.engine.worker_pools.worker_demand import DemandPublisher
-from ripieno.orchestrator.errors import JournalDamaged, NoPlace, RunFailed
+from ripieno.orchestrator.errors import DataChanged, JournalDamaged, NoPlace, RunFailed
 from ripieno.orchestrator.runs.lifecycle.advisor_attachment import attach_advisor
 from ripieno.orchestrator.runs.lifecycle.callback_runner import CallbackRunner
 from ripieno.orchestrator.runs.lifecycle.checkpoint_freeing import (
@@ -53,7 +53,7 @@ from ripieno.orchestrator.runs.lifecycle.final_artifacts import (
     write_table,
     write_timing_results,
 )
-from ripieno.orchestrator.runs.lifecycle.final_status_reporting import RunEnd, report_outcome
+from ripieno.orchestrator.runs.lifecycle.final_status_reporting import TRACKER_TIMEOUT_S, RunEnd, report_outcome
 from ripieno.orchestrator.runs.lifecycle.memory_monitor import MemoryMonitor
 from ripieno.orchestrator.runs.lifecycle.order_inbox import OrderInbox
 from ripieno.orchestrator.runs.lifecycle.recovery_and_export_executor import DirectExecutor
@@ -117,7 +117,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.memory_overrides import MemoryOverrides, with_memory_overrides
 from ripieno.orchestrator.spec.shared_sections import Resources
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
-from ripieno.orchestrator.tracking import Tracker
+from ripieno.orchestrator.tracking import FinalRecord, Tracker, load_final
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
 from ripieno.trainers.tasks.source_code_hashes import hash_sources
 
@@ -359,6 +359,10 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
                 run.values.retain({*core.strategy.list_live_refs()} if run.spec.train else ())
         except StartAbandoned:
             ending = RunEnd("interrupted")
+        except DataChanged:
+            if tracker:  # its writer would otherwise outlive this call, and at last mark the run as abandoned
+                tracker.finish(load_final(run.files.path) or FinalRecord("interrupted"), TRACKER_TIMEOUT_S)
+            raise
         except RunFailed as failed:
             executor.patience_s = AFTER_FAILURE_S
             if not run.spec.task:
