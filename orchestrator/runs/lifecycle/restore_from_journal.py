@@ -61,12 +61,21 @@ def restore_core(run: OpenRun, tracker: Tracker | None) -> tuple[Core, Recomputa
     """
     points = list(run.snapshots.points(run.journal))
     _log_changes(run, points)
+    cause = ""
     for number, point in enumerate(points[:-1]):
         try:
             return _restore_from(run, points[number:], tracker)
         except ValueMissing as missing:
             Warn.RECOVERED.emit("snapshot_passed_over", wakes=point.batches, reason=str(missing))
-    return _restore_from(run, points[-1:], tracker)
+            cause = cause or str(missing).rstrip(".")
+    try:
+        return _restore_from(run, points[-1:], tracker)
+    except JournalDamaged as damaged:
+        if not cause and run.spec.keep_journal == "all":
+            raise
+        cause = cause or f"{run.files.snapshots} has no intact one"
+        reason = f"no snapshot can be restored ({cause}), and {damaged.reason}"
+        raise JournalDamaged(damaged.file, damaged.offset, reason) from damaged
 
 
 def _restore_from(run: OpenRun, points: Sequence[RestorePoint], tracker: Tracker | None) -> tuple[Core, Recomputation]:
