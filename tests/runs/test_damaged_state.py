@@ -41,7 +41,8 @@ def test_any_damage_of_snapshots_or_tensors_is_repaired_or_reported(tmp_path, mo
     expected = start(spec, open_pool=open_inline_pool).weights_sha256
     folder = start(spec, open_pool=open_inline_pool, observers=[stop := StopAfter(6)], stop=stop).folder
     for _ in range(3):
-        assert resume(folder, open_pool=open_inline_pool, observers=[stop := StopAfter(3)], stop=stop).outcome != "done"
+        stop = StopAfter(3)
+        assert resume(folder, open_pool=open_inline_pool, observers=[stop], stop=stop).outcome == "interrupted"
     shutil.copytree(folder, "whole")
     for part, count in (("snapshots", 1), ("snapshots", 99), ("values", 1), ("values", 99)):
         for damage in DAMAGES:

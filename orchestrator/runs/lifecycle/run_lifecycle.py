@@ -304,7 +304,8 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
         try:
             with keep_missed_calls():
                 restored, lost = (core, None) if core else restore_core(run, tracker)
-            data_watch = DataWatch(run.spec, run.files.path, restored, is_resumed=resumed)
+            name = run.started.parent or run.files.run
+            data_watch = DataWatch(run.spec, run.files.path, restored, run=name, is_resumed=resumed)
             # the workers of a finished run still describe its model
             pool = None if restored.finished and not run.spec.task else _open_pool(run, hooks, executor, workers)
             if tracker and isinstance(pool, RemotePool):

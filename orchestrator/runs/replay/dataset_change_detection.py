@@ -65,9 +65,13 @@ class DataWatch:
     """Keeps a run on the data that it has begun with. As an observer, it ends a run whose workers read other data.
 
     Create it before the run's workers start, because it rewrites the record to which they add.
+
+    Args:
+        run: The name by which the run is resumed. For a stage, it is its chain's.
     """
 
-    def __init__(self, spec: Spec, folder: Path, core: Core, *, is_resumed: bool) -> None:
+    def __init__(self, spec: Spec, folder: Path, core: Core, *, run: str, is_resumed: bool) -> None:
+        self._run = run
         self._spec, self._folder, self._core = spec, folder, core
         self._files: dict[str, FileVersion] = {}
         self._splits: dict[str, float] = {}
@@ -102,7 +106,7 @@ class DataWatch:
             changed = [file.name for number, file in enumerate(files) if f"{MISSING_FILE}{number}" in metrics]
             changed += map(_name_samples, samples)
         if changed:
-            raise DataChanged(self._folder.name, tuple(changed))
+            raise DataChanged(self._run, tuple(changed))
         self._unchecked -= {split for split in splits if f"{FINGERPRINT}{split}" in metrics}
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
@@ -117,13 +121,11 @@ class DataWatch:
         for metrics in prepared:
             splits = self._list_changed_splits(metrics)
             if self._unchecked.intersection(splits):
-                raise DataChanged(self._folder.name, tuple(changed or map(_name_samples, splits)))
+                raise DataChanged(self._run, tuple(changed or map(_name_samples, splits)))
             changed = changed or [*map(_name_samples, splits)]
             self._record_fingerprints(metrics)
         if changed and not self._spec.allow_changed_data:
-            raise RunFailed(
-                describe_changed_data(self._folder.name, changed, "changed during the run, or differ by host")
-            )
+            raise RunFailed(describe_changed_data(self._run, changed, "changed during the run, or differ by host"))
 
     def _take_entries(self) -> list[str]:
         """Keep the first entry of each name, and return the files that a later one contradicts."""
