@@ -85,8 +85,8 @@ class DataWatch:
                     self._splits.setdefault(metric.removeprefix(FINGERPRINT), value)
         self._unchecked = set(self._splits)
         if is_resumed and spec.task:
-            entries = [*self._files.values(), *starmap(SplitFingerprint, self._splits.items())]
-            write_durably(folder / DATA_RECORD, [data := encode_entries(entries)])
+            splits = starmap(SplitFingerprint, self._splits.items())
+            write_durably(folder / DATA_RECORD, [data := encode_entries(self._files.values()) + encode_entries(splits)])
             self._offset = len(data)
 
     def require_same_data(self, execute: Callable[[Work], Mapping[str, float]]) -> None:

@@ -74,7 +74,7 @@ class _DigestReporter:
                     destination({DIGESTS_FIELD: msgspec.to_builtins(versions[start : start + STAMPS_PER_RECORD])}, None)
 
     def _describe_new(self, watched: WatchedFiles, block: Block, zero_s: float) -> list[FileVersion]:
-        new = {}
+        new: dict[str, tuple[int, int]] = {}
         for name in select_data_files(watched):
             if time.monotonic() > zero_s + WHOLE_S and new:
                 break
