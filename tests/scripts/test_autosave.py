@@ -1,6 +1,7 @@
 """A stopped script gives the uninterrupted one's results, or counts as one that does not resume."""
 
 import json
+import re
 import signal
 from collections import Counter
 
@@ -14,6 +15,7 @@ from ripieno.orchestrator.engine.core.messages import AUTOSAVE_AGE, AUTOSAVE_DUR
 from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import CheckpointFolder
 from ripieno.orchestrator.scripts.launch.autosave_channel import RankChannel
 from tests.support.autosave_node import open_channel, supervise
+from tests.support.damaged_files import DAMAGES
 from tests.support.forked_command import Command
 from tests.support.own_loops.stopped import SAMPLES
 from tests.support.ports import free_port
@@ -146,16 +148,31 @@ def test_the_last_complete_checkpoint_outlasts_a_failed_save(tmp_path, events, c
 
 
 @SOAK
-def test_a_partly_uploaded_checkpoint_is_passed_over_and_a_damaged_one_is_named(tmp_path):
+@pytest.mark.parametrize("damage", DAMAGES)
+@pytest.mark.parametrize("name", ["rank-0.pt", "tensors/__0_0.distcp"])
+def test_a_damaged_checkpoint_is_named_passed_over_and_kept(tmp_path, name, damage):
     run = Run(tmp_path, loop="while")
     run.start(-signal.SIGKILL, EVERY_STEP, events={6: "kill"})
     path = run.find_latest().path
-    file = path / "rank-0.pt"
-    file.write_bytes(bytes(file.stat().st_size))
+    DAMAGES[damage](path / name)
+    left = {file: file.read_bytes() for file in path.rglob("*") if file.is_file()}
+    assert run.start(0, EVERY_STEP) == run.run_uninterrupted()[4:]
+    assert name in run.output
+    assert {file: file.read_bytes() for file in left} == left
+
+
+@SOAK
+@pytest.mark.parametrize("name", ["rank-0.pt", "manifest.json"])
+def test_a_run_without_a_whole_checkpoint_fails_until_one_is_repaired(tmp_path, name):
+    run = Run(tmp_path, loop="while")
+    notes = run.stop_in(6)
+    file = run.find_latest().path / name
+    content = file.read_bytes()
+    DAMAGES["short"](file)
     assert run.start(1) == []
-    assert f"LoopError: the checkpoint {path}" in run.output
-    file.unlink()
-    assert run.start() == run.run_uninterrupted()[4:]
+    assert re.search(f"LoopError: .*{file.parent}.*{name}", run.output)
+    file.write_bytes(content)
+    assert notes + run.start() == run.run_uninterrupted()
 
 
 @SOAK

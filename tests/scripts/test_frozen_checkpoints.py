@@ -148,6 +148,23 @@ SCRIPTS = {
                 end_step(steps)
         report_losses(model)
     """,
+    "own": """
+        from ripieno.distributed import balance, register_state
+
+        dist.init_process_group("gloo")
+        model = nn.parallel.DistributedDataParallel(net)
+        optimizer = make_optimizer(model)
+        loader = DataLoader(rows, 2, sampler=DistributedSampler(rows))
+        run = register_state(model, optimizer)
+        for epoch in run.epochs(4):
+            for step in balance(loader, model):
+                for batch in step:
+                    (model(batch)["loss"] * step.weight).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                end_step(5 * epoch + step.index + 1)
+        report_losses(model)
+    """,
     "deepspeed": """
         from ripieno.distributed import balance, register_state
 
@@ -169,7 +186,7 @@ if dist.is_initialized():
 """
 
 
-def run(folder, script, wrapper, stops=(), differing=("base.weight", "late.bias")):
+def run(folder, script, wrapper, stops=(), differing=("base.weight", "late.bias"), extra=""):
     """Return the outcome, and each file of the base's size that a stop has left."""
     large = set()
 
@@ -178,7 +195,7 @@ def run(folder, script, wrapper, stops=(), differing=("base.weight", "late.bias"
         files = (file for file in (folder / "autosave").rglob("*") if file.is_file())
         large.update((file, file.stat().st_mtime_ns) for file in files if file.stat().st_size > BASE_BYTES / 3)
 
-    text = START.format(wrapper=wrapper, differing=differing) + dedent(SCRIPTS[script]) + END
+    text = START.format(wrapper=wrapper, differing=differing) + extra + dedent(SCRIPTS[script]) + END
     outcome = run_script(folder, text, stops, 1 if wrapper == "alone" else 2, note_stop, saves=bool(stops))
     return outcome, [file.relative_to(folder / "autosave") for file, _ in large]
 
@@ -200,6 +217,37 @@ def test_frozen_weights_are_written_once_and_restored_also_if_they_change(tmp_pa
     (folder,) = {file.parts[0] for file in large}
     assert folder.startswith("frozen-")
     assert len(large) == len(set(large))
+
+
+DAMAGE = """
+from tests.support.damaged_files import DAMAGES
+count_plain_step = count_step
+
+def count_step():
+    count_plain_step()
+    records = pathlib.Path(os.environ["RECORDS"])
+    if os.environ["RANK"] == "0" and (records / "steps").stat().st_size == 10:
+        for file in records.glob("autosave/frozen-*/__0_0.distcp"):
+            DAMAGES[{damage!r}](file)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("script", "wrapper", "damage"),
+    [
+        ("own", "alone", "changed"),
+        pytest.param("own", "ddp", "missing", marks=SOAK),
+        pytest.param("accelerate", "fsdp", "short", marks=SOAK),
+        pytest.param("lightning", "ddp", "changed", marks=SOAK),
+        pytest.param("deepspeed", "zero3", "missing", marks=SOAK),
+    ],
+)
+def test_frozen_weights_that_are_damaged_during_training_are_written_again(tmp_path, script, wrapper, damage):
+    resumed, large = run(tmp_path / "stopped", script, wrapper, (7, 12), extra=DAMAGE.format(damage=damage))
+    assert resumed.steps == STEPS, resumed.output
+    assert resumed.result == pytest.approx(run(tmp_path / "plain", script, wrapper)[0].result, rel=1e-5)
+    assert len({file.parts[0] for file in large}) == 2
 
 
 @SOAK

@@ -39,6 +39,9 @@ TOOLS = ("transformers.data", "transformers.optimization", "peft.tuners.adalora"
          "torch.distributed.algorithms")  # fmt: skip
 """The runners' parts whose objects a script makes itself, such as a collator or PowerSGD's state. They count."""
 
+GLOBAL_DRAWERS = frozenset({"torch", "numpy", "scipy", "pandas", "sklearn", "sympy", "mpmath", "networkx"})
+"""Large libraries whose own generators, if they have any, do not reach a training's data."""
+
 ASSIGNMENT = re.compile(r"\bself\.(\w+)(?::[^=\n]+)? = ")
 MODULE_ATTRIBUTES = frozenset({*vars(nn.Module()), "_compiled_call_impl"})
 
@@ -58,6 +61,14 @@ def is_users(module: str) -> bool:
         return False
     file = getattr(sys.modules.get(module), "__dict__", {}).get("__file__")
     return module == "__main__" or (isinstance(file, str) and not is_installed(file) and not _is_listed(module, file))
+
+
+def may_keep_generators(module: str) -> bool:
+    """Return whether a module is an installed library whose random generators are saved."""
+    package = module.partition(".")[0]
+    if package in GLOBAL_DRAWERS or package in sys.stdlib_module_names or module not in sys.modules:
+        return False
+    return not (is_passed_over(module) or is_users(module))
 
 
 def _is_listed(module: str, file: str) -> bool:

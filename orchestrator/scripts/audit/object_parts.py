@@ -152,14 +152,14 @@ def _read_attributes(value: Any) -> dict[str, Any]:
     with suppress(AttributeError):
         attributes = dict(object.__getattribute__(value, "__dict__"))
     kind: type = type(value)
-    for name, slot in _list_slots(kind):
+    for name, slot in list_slots(kind):
         with suppress(AttributeError):
             attributes[name] = slot.__get__(value)
     return attributes
 
 
 @cache
-def _list_slots(kind: type) -> list[tuple[str, Any]]:
+def list_slots(kind: type) -> list[tuple[str, Any]]:
     items = (item for base in kind.__mro__ if "__slots__" in vars(base) for item in vars(base).items())
     return [(name, item) for name, item in items if type(item) is MemberDescriptorType]
 

@@ -28,11 +28,12 @@ from ripieno.orchestrator.engine.storage.run_folder import AUTOSAVE_PART
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.audit.state_audit import StateAudit, is_ignored
 from ripieno.orchestrator.scripts.checkpoint_interfaces import Peers, TrainingState, use_device
-from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import CheckpointFolder, Manifest
+from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import Checkpoint, CheckpointFolder, Damage, Manifest
 from ripieno.orchestrator.scripts.checkpointing.checkpoint_writer import CheckpointWriter, SaveFailed
 from ripieno.orchestrator.scripts.checkpointing.declared_epochs import DeclaredEpochs
 from ripieno.orchestrator.scripts.checkpointing.held_state import HeldState
 from ripieno.orchestrator.scripts.checkpointing.loop_state import DeclaredValues
+from ripieno.orchestrator.scripts.checkpointing.rank_buffers import RankBuffers
 from ripieno.orchestrator.scripts.checkpointing.rank_record import (
     EpochStart,
     RankRecord,
@@ -69,6 +70,7 @@ POLL_S = 0.05
 OWN_CHECKPOINT = "the script loads a checkpoint of its own"
 ANOTHER_LOOP = "training goes on in another loop than the one in which it began"
 CHANGED_LOOPS = "the script's loops have changed"
+CREATE_EARLY = "Call its library once before the loop"
 SECOND_TRAINING = "the command trains more than once"
 UNREACHABLE = "a node cannot reach the run's folder. Point `state` or `storage` to a place that all nodes share"
 
@@ -111,11 +113,34 @@ def is_resumed() -> bool:
         return is_replacement()
     if (autosave := find_autosave()) is not None:
         return autosave.is_resumed()
-    folder = CheckpointFolder(Path(settings.folder))
-    if autosave_channel.has_any_rank_trained(settings) or folder.read_refusal() or folder.find_latest() is None:
+    folder = _open_folder(settings)
+    if autosave_channel.has_any_rank_trained(settings) or folder.read_refusal() or not _find_whole(settings)[0]:
         return False
     autosave_channel.note_promise(settings)
     return True
+
+
+def _open_folder(settings: AutosaveSettings) -> CheckpointFolder:
+    return CheckpointFolder(Path(settings.folder), Path(settings.channel))
+
+
+def _find_whole(settings: AutosaveSettings) -> tuple[Checkpoint | None, list[Damage]]:
+    """Return the checkpoint to continue from, and the newer, damaged ones. Raises LoopError if there are only those."""
+    folder = _open_folder(settings)
+    if settings.is_mirrored and folder.search(reads_files=False)[0] is None:  # the other nodes have the rest
+        return None, []
+    latest, damaged = folder.search()
+    for damage in damaged:
+        folder.protect(damage)
+    if damaged and latest is None:
+        path, cause = damaged[0]
+        remedy = (
+            f"delete `{AUTOSAVE_PART}/{path.name}` from the run's storage to use the checkpoint before it"
+            if settings.is_mirrored
+            else f"delete the run's folder `{AUTOSAVE_PART}` to train from the first step"
+        )
+        raise LoopError(f"the checkpoint {path} cannot be loaded, because {cause}. Restore that file, or {remedy}.")
+    return latest, damaged
 
 
 class Autosave:
@@ -144,7 +169,7 @@ class Autosave:
         self._has_joined = isinstance(world := dist.group.WORLD, ScriptGroup) and world.member.state.is_joining
         self._channel = RankChannel(settings, self._rank)
         self._sigterm = SigtermDeferral(self._channel.is_terminating)
-        self._folder = CheckpointFolder(Path(settings.folder))
+        self._folder = _open_folder(settings)
         self._identity = describe_training(state)
         self._outer_loops = loop_position.mark_position()
         self._is_lead = self._rank == 0
@@ -159,7 +184,8 @@ class Autosave:
         self._has_stopped = False
         self._check_at_s = inf
         self._obstacle = self._find_lasting_obstacle()
-        latest = None if self._obstacle else self._folder.find_latest()
+        self._buffers = RankBuffers(state)
+        latest = self._choose_checkpoint()
         previous = (latest.path.name, latest.manifest.save_s) if latest else ("", 0.0)
         self._writer = CheckpointWriter(settings, self._channel, estimate_size_bytes(state), *previous)
         if latest is not None and not self._has_joined:
@@ -290,7 +316,8 @@ class Autosave:
         if self.is_resuming:
             assert self.resumption is not None
             self._has_begun = False  # in case the script has looked at a batch
-            resumed = self.resumption.begin_epoch(self.state, peers, loaders, accumulate)
+            self._require_libraries(self.resumption)
+            resumed = self.resumption.begin_epoch(self.state, self._buffers, peers, loaders, accumulate)
             skipped = skipped if skipped and self.state.is_framework else resumed
             if reader is not None:
                 reader.restore_draws(self.resumption.worker_draws)
@@ -299,6 +326,7 @@ class Autosave:
             samplers=data_order.read_samplers(loaders),
             length=data_order.count_batches(loader),
             samples=describe_samples(loader),
+            libraries=self._held.read_libraries(),
         )
         return skipped
 
@@ -363,6 +391,16 @@ class Autosave:
             return SECOND_TRAINING
         return self._folder.read_refusal()
 
+    def _choose_checkpoint(self) -> Checkpoint | None:
+        if self._obstacle:
+            return None
+        if self._has_joined:  # it only continues the others' saves
+            return self._folder.search(reads_files=False)[0]
+        latest, damaged = _find_whole(self._settings)
+        for path, cause in damaged:
+            self._say(f"the checkpoint {path} is not used, because {cause}")
+        return latest
+
     def review_state(self) -> None:
         """Drop a checkpoint that is not this training's. The script has registered all its objects by now."""
         resumption = self.resumption
@@ -405,6 +443,12 @@ class Autosave:
                 "that all nodes share."
             )
 
+    def _require_libraries(self, resumption: Resumption) -> None:
+        assert self._held.libraries is not None
+        lacking = self._held.libraries.add(resumption.record.libraries or ())
+        if name := _find_first(self._peers.gather(lacking)):
+            self._restart(f"the random generator `{name}` existed only before the stop. {CREATE_EARLY}")
+
     def _begin_training(self) -> None:
         loops = self._list_loops()
         self._has_begun = True
@@ -415,6 +459,7 @@ class Autosave:
             self._variables = ScriptVariables(self.state, [loop.path for loop in loops])
         if self.state.frozen is not None:
             self.state.frozen.begin_training()
+        self._buffers.begin_training()
         self.audit.begin_training()
         self._check_at_s = time.monotonic() + FIRST_CHECK_S
         self._step_s = 0.0
@@ -537,6 +582,11 @@ class Autosave:
                 f"the loader's workers create `{draws.late}` while they read. Create it in `worker_init_fn`, or call "
                 f'`ignore_state("{draws.late}")` to accept other random numbers'
             )
+        if self._held.libraries is not None and (late := self._held.libraries.search_again(is_ignored)):
+            return (
+                f'the loop creates the random generator `{late}`. {CREATE_EARLY}, or call `ignore_state("{late}")` to '
+                "accept other random numbers"
+            )
         if self._declared is not None:
             return self._declared.find_obstacle()
         return loop_position.find_loop_obstacle(self._list_loops(), self._first_loops, self._epoch)
@@ -549,6 +599,7 @@ class Autosave:
         generators: dict[str, Any],
         own: Any,
         gradients: str,
+        buffers: str,
     ) -> RankRecord:
         loops = self._list_loops()
         stream = self._held.stream
@@ -580,15 +631,21 @@ class Autosave:
             latest_batch=None if stream is None else stream.digest_latest(),
             workers=None if workers is None else (list(map(tuple, workers.reports)), workers.turn),
             evidence=self.audit.collect_evidence(self._folder.path, get_checkpoint_dir()),
+            buffers=buffers,
+            libraries=self._held.read_libraries(),
         )
 
     def _save(self, ranks: list[int], make_record: Callable[..., RankRecord], wish: Wish) -> bool:
         def save(folder: Path) -> None:
             own = self.state.save(folder, is_lead=self._is_lead)
             gradients.write(folder)
-            write_record(folder, self._rank, make_record(generators, own, gradients.file))
+            if buffers:
+                with (folder / buffers_file).open("wb") as file:
+                    torch.save(buffers, file)
+            write_record(folder, self._rank, make_record(generators, own, gradients.file, buffers_file))
 
         gradients = SummedGradients(self.state, self._peers, self._rank)
+        buffers_file, buffers = self._buffers.choose_file(self._peers, self._rank)
         generators = data_order.read_global_generators(self._device)
         manifest = Manifest(self._step, self._world_size, sorted(ranks), {})
         try:

@@ -1,8 +1,8 @@
 """A run's automatic checkpoints on disk.
 
 Each is a folder whose manifest, written last, lists the files of all ranks. It counts only if every file has its listed
-size, so neither a killed writer nor a partial upload can produce one. Large frozen weights are written once, into
-a folder beside those that share them.
+size and checksum, so neither a killed writer, a partial upload nor later damage can produce one. Large frozen weights
+are written once, into a folder beside those that share them.
 """
 
 from __future__ import annotations
@@ -20,10 +20,14 @@ import msgspec
 from ripieno.orchestrator.engine.storage.folder_mirror import list_files
 from ripieno.orchestrator.engine.storage.safe_file_writes import sync_folder, write_durably
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.scripts.checkpointing.file_checksums import read_checksums
 from ripieno.orchestrator.scripts.launch.autosave_channel import MANIFEST, REACHED_FILE, REFUSAL
 from ripieno.orchestrator.scripts.launch.deferred_files import DeferredFiles
 
-FORMAT = 2
+FORMAT = 3
+DAMAGED = "damaged"
+"""A file in a checkpoint that a start could not use, with the cause. Such a checkpoint is not deleted."""
+
 FROZEN = "frozen-"
 """Starts the name of a folder of frozen weights, and of an empty file in each checkpoint that needs it."""
 
@@ -35,6 +39,7 @@ class Manifest(msgspec.Struct, frozen=True):
         ranks: Those that were present.
         sizes: The bytes of each file, by its relative path.
         save_s: The duration of the save, or 0.
+        checksums: Each file's CRC-32, from format 3 on.
     """
 
     step: int
@@ -43,6 +48,7 @@ class Manifest(msgspec.Struct, frozen=True):
     sizes: dict[str, int]
     format: int = FORMAT
     save_s: float = 0.0
+    checksums: dict[str, int] = {}
 
 
 class Checkpoint(NamedTuple):
@@ -50,22 +56,74 @@ class Checkpoint(NamedTuple):
     manifest: Manifest
 
 
-class CheckpointFolder:
-    """The checkpoints as one node sees them. With a bucket, it lacks the other nodes' new files."""
+class Damage(NamedTuple):
+    """A checkpoint that was saved, and is no longer whole."""
 
-    def __init__(self, path: Path) -> None:
+    path: Path
+    cause: str
+
+
+class CheckpointFolder:
+    """The checkpoints as one node sees them. With a bucket, it lacks the other nodes' new files.
+
+    Args:
+        notes: See `read_checksums`.
+    """
+
+    def __init__(self, path: Path, notes: Path | None = None) -> None:
         self.path = path
+        self._notes = notes
 
     def find_latest(self) -> Checkpoint | None:
         """Return the newest complete checkpoint. Raises LoopError if a later release has written it."""
+        return self.search()[0]
+
+    def search(self, *, reads_files: bool = True) -> tuple[Checkpoint | None, list[Damage]]:
+        """Return the result of `find_latest`, and the newer checkpoints that it passes over."""
+        damaged = []
         for path in reversed(self._list_folders()):
-            with suppress(FileNotFoundError, msgspec.DecodeError):
-                manifest = msgspec.json.decode((path / MANIFEST).read_bytes(), type=Manifest)
-                if manifest.format > FORMAT:
-                    raise LoopError(f"the checkpoint {path} has format {manifest.format}. Upgrade Ripieno to load it.")
-                if all((path / name).stat().st_size == size for name, size in manifest.sizes.items()):
-                    return Checkpoint(path, manifest)
-        return None
+            try:
+                manifest = self.read_manifest(path.name)
+            except FileNotFoundError:  # its save did not finish
+                continue
+            except (OSError, ValueError, msgspec.DecodeError) as error:
+                damaged.append(Damage(path, f"its file {MANIFEST} cannot be read ({error})"))
+                continue
+            if manifest.format > FORMAT:
+                raise LoopError(f"the checkpoint {path} has format {manifest.format}. Upgrade Ripieno to load it.")
+            if not (cause := self._find_damage(path, manifest, reads_files=reads_files)):
+                return Checkpoint(path, manifest), damaged
+            damaged.append(Damage(path, cause))
+        return None, damaged
+
+    def read_manifest(self, name: str) -> Manifest:
+        return msgspec.json.decode((self.path / name / MANIFEST).read_bytes(), type=Manifest)
+
+    def protect(self, damage: Damage) -> None:
+        """Keep a checkpoint from `keep_only`, so that the user can still repair it."""
+        with suppress(OSError):
+            (damage.path / DAMAGED).write_text(damage.cause, encoding="utf-8")
+
+    def _find_damage(self, path: Path, manifest: Manifest, *, reads_files: bool) -> str:
+        if manifest.checksums and f"-step-{manifest.step}-" not in path.name:
+            return f"its file {MANIFEST} has changed since it was written"
+        try:
+            for file, size in manifest.sizes.items():
+                if (found := (path / file).stat().st_size) != size:
+                    return f"its file {file} has {found:,} bytes instead of {size:,}"
+            files = self.list_present(path.name, manifest.checksums) if reads_files else []
+            checksums = read_checksums(path, files, self._notes)
+        except FileNotFoundError as error:
+            return f"its file {os.path.relpath(error.filename, path)} is missing"
+        except OSError as error:
+            return f"one of its files cannot be read ({error})"
+        changed = (file for file in files if checksums[file] != manifest.checksums[file])
+        return next((f"its file {file} has changed since it was written" for file in changed), "")
+
+    def list_present(self, name: str, files: Iterable[str]) -> list[str]:
+        """Return those of a checkpoint's files that this node has, and does not download only on demand."""
+        deferred = DeferredFiles(self.path)
+        return [file for file in files if not deferred.is_absent(f"{name}/{file}")]
 
     def choose_name(self, step: int) -> str:
         """Return a name that sorts last, and that no file of an earlier attempt has."""
@@ -102,6 +160,7 @@ class CheckpointFolder:
         shutil.rmtree(self.path / name, ignore_errors=True)
 
     def keep_only(self, *names: str) -> None:
+        names += tuple(path.name for path in self._list_folders() if (path / DAMAGED).exists())
         for path in self._list_folders():
             if path.name not in names:
                 self.remove(path.name)

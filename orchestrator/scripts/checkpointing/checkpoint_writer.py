@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from time import monotonic, time
 from typing import Any, NamedTuple
 
+from msgspec import DecodeError
 from msgspec.structs import replace
 
 from ripieno.orchestrator.scripts.checkpoint_interfaces import Peers, list_errors
-from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import CheckpointFolder, Manifest
+from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import FROZEN, CheckpointFolder, Manifest
+from ripieno.orchestrator.scripts.checkpointing.file_checksums import assign_files, compute_checksum
 from ripieno.orchestrator.scripts.launch.autosave_channel import AutosaveSettings, RankChannel
 
 MIN_INTERVAL_S, MAX_INTERVAL_S = 60.0, 3600.0
@@ -55,6 +59,9 @@ class CheckpointWriter:
         self._fixed_interval_s = settings.interval_s
         self._size_bytes = size_bytes
         self._previous = previous
+        self._manifest = Manifest(0, 0, [], {})  # that of the previous checkpoint
+        with suppress(OSError, ValueError, DecodeError):
+            self._manifest = self._folder.read_manifest(previous)
         self._written_at = 0.0
         self.save_s = save_s or size_bytes / ASSUMED_BYTES_PER_S
         self.is_measured = bool(save_s)
@@ -90,6 +97,8 @@ class CheckpointWriter:
                 raise SaveFailed("a rank was lost meanwhile")
             for sizes in listings:
                 manifest.sizes.update(sizes)
+            _run_on_all(peers, lambda: self._require_frozen(name, manifest))
+            manifest.checksums.update(self._compute_checksums(peers, rank, name, manifest))
             _run_on_all(peers, lambda: folder.mark_frozen(name, manifest.sizes))
             manifest = replace(manifest, save_s=monotonic() - began_s)
             is_lead = rank == manifest.ranks[0]
@@ -101,10 +110,33 @@ class CheckpointWriter:
         if is_uploaded:
             folder.keep_only(name, max(other.previous for other in ready))
         self._previous = name
+        self._manifest = manifest
         self._written_at = time()
         self._size_bytes = sum(size for file, size in manifest.sizes.items() if not file.startswith("../"))
         self.save_s, self.is_measured = manifest.save_s, True
         return True
+
+    def _require_frozen(self, name: str, manifest: Manifest) -> None:
+        """Raise OSError if frozen weights were lost during the save. The next one writes them again."""
+        for marker in (self._folder.path / name).glob(f"{FROZEN}*"):
+            before, now = (
+                {file: size for file, size in sizes.items() if file.startswith(f"../{marker.name}/")}
+                for sizes in (self._manifest.sizes, manifest.sizes)
+            )
+            if not now or not before.items() <= now.items():
+                raise OSError(f"the frozen weights in {self._folder.path / marker.name} are no longer complete")
+
+    def _compute_checksums(self, peers: Peers, rank: int, name: str, manifest: Manifest) -> dict[str, int]:
+        """Return those of all ranks' files. The frozen weights keep theirs from the previous checkpoint."""
+        path = self._folder.path / name
+        earlier = self._manifest.checksums
+        checksums = {file: earlier[file] for file in manifest.sizes if file.startswith("../") and file in earlier}
+        present = (file for file in self._folder.list_present(name, manifest.sizes) if os.path.lexists(path / file))
+        readers = assign_files(peers.gather({file: manifest.sizes[file] for file in present}), checksums)
+        own = [file for file, reader in readers.items() if reader == rank]
+        for part in _run_on_all(peers, lambda: {file: compute_checksum(path / file) for file in own}):
+            checksums |= part
+        return checksums
 
     def _prepare(self, step: int) -> _Readiness:
         """Check the space first, since a library may wait forever for a rank whose write has failed."""

@@ -1,14 +1,19 @@
-"""The folder of frozen weights that a training's first save writes, and that its later checkpoints share."""
+"""The folder of frozen weights that a training's first save writes, and that its later checkpoints share.
+
+A save writes a new one if a file has been deleted or changed since.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from shutil import rmtree
 
 from torch import Tensor
 
-from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import FROZEN
+from ripieno.orchestrator.engine.storage.folder_mirror import list_files
+from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import FROZEN, CheckpointFolder
 from ripieno.orchestrator.scripts.checkpointing.tensor_files import (
     count_bytes,
     digest_parts,
@@ -35,12 +40,17 @@ class FrozenFolder:
         self.name = ""
         self._suffix = suffix
         self._digests: dict[str, int] = {}  # of this rank's part of the folder's tensors
+        self._versions: dict[Path, tuple[int, ...]] = {}  # of the files that this rank's node has
 
     def store(self, checkpoint: Path, tensors: Mapping[str, Tensor], *, is_alone: bool = False) -> set[str]:
         """Return the keys of the tensors that the folder has. All ranks call this, unless one writes alone.
 
         The others belong into the checkpoint itself, such as a moving average that has changed since the first save.
         """
+        is_damaged = any(_read_version(file) != version for file, version in self._versions.items())
+        if any(gather_messages(is_damaged, is_alone=is_alone)):
+            self.name = ""
+            self._versions = {}
         digests = digest_parts(tensors)
         is_large = sum(count_bytes(tensors[key]) for key in digests) > SMALL_FROZEN_BYTES
         expected = self._digests if self.name else digests
@@ -56,7 +66,7 @@ class FrozenFolder:
             except BaseException:
                 rmtree(path, ignore_errors=True)  # or it would keep a full disk full
                 raise
-            self.name = path.name
+            self._use(path)
             self._digests = {key: digests[key] for key in keys}
         (checkpoint / self.name).touch()
         return keys
@@ -65,5 +75,18 @@ class FrozenFolder:
         """Fill the tensors from the folder of that name, which later saves then use."""
         if tensors:
             read_tensors(checkpoint.with_name(name), tensors)
-            self.name = name
+            self._use(checkpoint.with_name(name))
             self._digests = digest_parts(tensors)
+
+    def _use(self, path: Path) -> None:
+        self.name = path.name
+        files = CheckpointFolder(path.parent).list_present(path.name, list_files(path))
+        self._versions = {path / file: _read_version(path / file) for file in files}
+
+
+def _read_version(file: Path) -> tuple[int, ...]:
+    """Return what any write to a file changes, since reading all frozen weights at each save would be too slow."""
+    with suppress(OSError):
+        status = file.stat()
+        return status.st_size, status.st_mtime_ns, status.st_ctime_ns
+    return ()

@@ -1,8 +1,9 @@
-"""The frozen parameters of models whose checkpoint a library writes.
+"""The parameters that a library's checkpoint lacks, or may lack.
 
-Those that the library can do without go into a `FrozenFolder`, or into the checkpoint if they have changed. Of the
-others, the library or the script may save any or none, as peft saves none. They are written if they have changed since
-the first step, and else a resumed script must have built or loaded the same values.
+Frozen ones that the library can do without go into a `FrozenFolder`, or into the checkpoint if they have changed. Of
+the others, the library or the script may save any or none, as peft saves none. They are written if they have changed
+since the first step, and else a resumed script must have built or loaded the same values. Trained ones are written
+unless the library is known to save them, since peft saves none outside its adapter.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from ripieno.orchestrator.scripts.checkpointing.tensor_files import (
     digest_whole,
     gather_messages,
     is_sharded,
+    name_shards,
     read_tensors,
     write_tensors,
 )
@@ -38,11 +40,11 @@ REPLACED_BY_PEFT = ".original_module."
 
 
 class _Index(msgspec.Struct, frozen=True):
-    """Where a checkpoint has its frozen parameters, by their keys.
+    """Where a checkpoint has these parameters, by their keys.
 
     Attributes:
         folder, shared: The name of a `FrozenFolder`, and the parameters in it.
-        changed: Those in the subfolder CHANGED.
+        changed: Those in the subfolder CHANGED, frozen or trained.
         omitted: Those of both kinds that the library's files lack.
         compared: The checksums of those that are in neither.
     """
@@ -66,29 +68,35 @@ class FrozenParameters:
 
     def begin_training(self) -> None:
         """Note the values before the first step."""
-        frozen = self._list_frozen()
+        frozen = {key: item for key, item in self._list_plain().items() if not item.requires_grad}
         saved = {*self._loaded.shared, *self._loaded.changed}
         self._initial = digest_parts({key: parameter for key, parameter in frozen.items() if key not in saved})
         self._wholes = {}
 
     @contextmanager
-    def save(self, folder: Path, optional: Collection[int], *, is_lead: bool) -> Iterator[list[Tensor]]:
+    def save(
+        self, folder: Path, optional: Collection[int], *, is_lead: bool, may_omit: bool = True
+    ) -> Iterator[list[Tensor]]:
         """Enclose the library's save on all ranks, and yield the parameters that it must leave out.
 
         The files are written afterwards, or a failure would leave the other ranks in the library's barrier.
 
         Args:
-            optional: The IDs of the parameters that the library can leave out.
+            optional: The IDs of the parameters that the library is known to save, and can leave out.
+            may_omit: False if a resumed script could not keep the library from loading those.
         """
-        frozen = self._list_frozen()
+        parameters = self._list_plain()
         engines = [model for model in self._list_models() if is_engine(model)]
-        is_alone = not (engines or any(map(is_sharded, frozen.values())))
-        if not frozen or (is_alone and not is_lead):
+        frozen = {key: item for key, item in parameters.items() if not item.requires_grad}
+        doubtful = [key for key, item in parameters.items() if item.requires_grad and id(item) not in optional]
+        trained = [] if engines else doubtful  # DeepSpeed saves all
+        is_alone = not (engines or any(map(is_sharded, parameters.values())))
+        if not (frozen or trained) or (is_alone and not is_lead):
             yield []
             return
         digests = digest_parts(frozen)
         keys = _list_common_keys(frozen, digests, is_alone=is_alone)
-        omitted = {key: frozen[key] for key in keys if id(frozen[key]) in optional}
+        omitted = {key: frozen[key] for key in keys if may_omit and id(frozen[key]) in optional}
         others = {key: frozen[key] for key in keys if key not in omitted}
         is_small = sum(map(count_bytes, omitted.values())) <= SMALL_FROZEN_BYTES
         if is_small or (engines and not _has_all_frozen(engines, omitted.values())):  # DeepSpeed omits all or none
@@ -97,10 +105,10 @@ class FrozenParameters:
         shared = self._folder.store(folder, omitted, is_alone=is_alone)
         own = {key for key in others if digests[key] != self._initial.get(key)} | _list_cheap(others)
         written = set().union(*gather_messages(own, is_alone=is_alone), omitted.keys() - shared)
-        changed = [key for key in keys if key in written]
-        write_tensors(folder / CHANGED, {key: frozen[key] for key in changed}, is_alone=is_alone)
+        changed = [*(key for key in keys if key in written), *trained]
+        write_tensors(folder / CHANGED, {key: parameters[key] for key in changed}, is_alone=is_alone)
         compared = {key: self._digest_once(key, others[key]) for key in others if key not in written}
-        if is_lead and (omitted or others):
+        if is_lead and (omitted or others or trained):
             index = _Index(self._folder.name, sorted(shared), changed, list(omitted), compared)
             (folder / INDEX).write_bytes(msgspec.json.encode(index))
 
@@ -131,17 +139,23 @@ class FrozenParameters:
             "Load or initialize it in the same way at every start"
         )
 
+    def name_layers(self) -> Iterator[tuple[str, nn.Module]]:
+        """Yield the models' layers, by names that do not depend on their wrappers."""
+        for number, model in enumerate(map(unwrap_model, self._list_models())):
+            for name, layer in model.named_modules():
+                yield _make_key(number, name), layer
+
     def _digest_once(self, key: str, parameter: Tensor) -> int:
         if key not in self._wholes:
             self._wholes[key] = digest_whole(parameter)
         return self._wholes[key]
 
-    def _list_frozen(self) -> dict[str, Tensor]:
+    def _list_plain(self) -> dict[str, Tensor]:
         """Quantized parameters are left to the library."""
         return {
             key: parameter
             for key, parameter in self._name_parameters().items()
-            if not parameter.requires_grad and (type(parameter) is nn.Parameter or hasattr(parameter, "to_local"))
+            if type(parameter) is nn.Parameter or hasattr(parameter, "to_local")
         }
 
     def _find_parameters(self, keys: Collection[str]) -> dict[str, Tensor]:
@@ -151,15 +165,12 @@ class FrozenParameters:
     def _name_parameters(self) -> dict[str, Tensor]:
         named: dict[str, Tensor] = {}
         for number, model in enumerate(map(unwrap_model, self._list_models())):
-            parts: list[Any] = list(model.modules())
-            if any(type(part).__name__ == "FullyShardedDataParallel" for part in parts):
-                continue  # its parameters are views that come and go
-            for part in parts:
-                if any(kind.__name__ == "FSDPModule" for kind in type(part).__mro__):
-                    part.reshard()  # as `state_dict` does, since an evaluation leaves some gathered
-            for name, parameter in model.named_parameters():
-                named[".".join([str(number), *(word for word in name.split(".") if word not in WRAPPERS)])] = parameter
+            named |= {_make_key(number, name): parameter for name, parameter in name_shards(model).items()}
         return named
+
+
+def _make_key(number: int, name: str) -> str:
+    return ".".join([str(number), *(word for word in name.split(".") if word and word not in WRAPPERS)])
 
 
 def is_engine(model: object) -> bool:

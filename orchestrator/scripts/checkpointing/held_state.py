@@ -13,7 +13,8 @@ from ripieno.orchestrator.scripts.checkpointing.in_place_state import InPlace
 from ripieno.orchestrator.scripts.checkpointing.loop_state import DeclaredValues
 from ripieno.orchestrator.scripts.checkpointing.stream_trace import StreamTrace
 from ripieno.orchestrator.scripts.loading.batch_loading import BatchReader
-from ripieno.orchestrator.scripts.loading.data_order import GENERATORS, list_order_state
+from ripieno.orchestrator.scripts.loading.data_order import GENERATORS, list_order_state, read_generator
+from ripieno.orchestrator.scripts.loading.library_generators import LibraryGenerators, Place
 from ripieno.orchestrator.scripts.loading.worker_draws import WorkerDraws
 
 
@@ -22,12 +23,14 @@ class HeldState:
 
     Attributes:
         is_declared: The loop is over `LoopState.epochs`.
+        libraries: None until the first pass.
         stream: That of the current pass, if a resumed script would read its earlier batches again.
     """
 
     def __init__(self, state: TrainingState) -> None:
         self.is_declared = False
         self.stream: StreamTrace | None = None
+        self.libraries: LibraryGenerators | None = None
         self._state = state
         self._loaders: list[Any] = []  # weak references, or a loader's workers would outlast its epoch
         self._reader = _refer(None)
@@ -39,6 +42,14 @@ class HeldState:
         self._has_new_loader |= bool(self._loaders) and self._loaders[0]() is not loaders[0]
         self._loaders = [ref(item) if type(item).__weakrefoffset__ else _refer(item) for item in loaders]
         self.stream = None
+        self.libraries = self.libraries or LibraryGenerators()
+
+    def read_libraries(self) -> dict[Place, Any]:
+        """Return the states of the libraries' generators."""
+        return {place: read_generator(generator) for place, generator in self._list_libraries().items()}
+
+    def _list_libraries(self) -> dict[Place, Any]:
+        return {} if self.libraries is None else self.libraries.list_present()
 
     def read_worker_draws(self) -> WorkerDraws | None:
         reader: BatchReader | None = self._reader()
@@ -61,10 +72,11 @@ class HeldState:
         order = list_order_state(loaders, is_replayed=is_replayed)
         if is_replayed or self._has_new_loader:  # only the resumption can tell whether it is built as before
             order += [("", loader) for loader in loaders[:1]]
+        libraries = [("", generator) for generator in self._list_libraries().values()]
         return Holdings(
             objects=[item for item in objects if item is not None and not isinstance(item, InPlace | DeclaredValues)],
             owners=self._state.list_owners(),
-            values=[*order, *(pair for item in adapters for pair in item.list_held())],
+            values=[*order, *libraries, *(pair for item in adapters for pair in item.list_held())],
             variables=self._variables,
             unread=[] if is_replayed else [value for _, value in order if isinstance(value, GENERATORS)],  # draw ahead
         )

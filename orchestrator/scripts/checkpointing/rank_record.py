@@ -20,12 +20,14 @@ class EpochStart(NamedTuple):
     Attributes:
         length: The loader's, or 0.
         samples: See `describe_samples`.
+        libraries: As in `RankRecord`.
     """
 
     generators: dict[str, Any]
     samplers: dict[str, Any]
     length: int
     samples: dict[str, int]
+    libraries: dict[tuple[str, ...], Any] | None = None
 
 
 class RankRecord(NamedTuple):
@@ -38,7 +40,7 @@ class RankRecord(NamedTuple):
         epoch: That of `BackupWorkers.epochs`.
         batches: Those of this rank's loader that the epoch has used.
         order: A digest of the epoch's order.
-        weights: A checksum of this rank's trainable parameters.
+        weights: A checksum of this rank's trainable parameters. Before format 3, it was 0 for sharded ones.
         peers, own: The results of `Peers.describe` and `TrainingState.save`.
         is_declared: The loop is over `LoopState.epochs`. Format 1 ends before this field.
         values: The state of `DeclaredValues`.
@@ -49,7 +51,9 @@ class RankRecord(NamedTuple):
         has_own_parameters: See `TrainingState`.
         draws, latest_batch: Those of a `StreamTrace`.
         workers: The fields of a `WorkerDraws`.
-        evidence: The result of `StateAudit.collect_evidence`.
+        evidence: The result of `StateAudit.collect_evidence`. Format 2 ends with this field.
+        buffers: The file of `RankBuffers`, or "".
+        libraries: The states of the `LibraryGenerators`, by their places.
     """
 
     identity: dict[str, Any]
@@ -77,6 +81,8 @@ class RankRecord(NamedTuple):
     latest_batch: int | None = None
     workers: tuple[list[Any], int] | None = None
     evidence: bytes = b""
+    buffers: str = ""
+    libraries: dict[tuple[str, ...], Any] | None = None
 
 
 def get_checkpoint_dir() -> str:

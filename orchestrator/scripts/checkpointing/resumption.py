@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.checkpoint_interfaces import Peers, TrainingState, list_errors, use_device
 from ripieno.orchestrator.scripts.checkpointing.checkpoint_folder import Checkpoint
+from ripieno.orchestrator.scripts.checkpointing.rank_buffers import RankBuffers
 from ripieno.orchestrator.scripts.checkpointing.rank_record import EpochStart, read_record
 from ripieno.orchestrator.scripts.checkpointing.registered_settings import RegisteredSettings
 from ripieno.orchestrator.scripts.checkpointing.sample_description import has_other_samples
@@ -28,6 +29,7 @@ from ripieno.orchestrator.scripts.clock_readings import Clocks
 from ripieno.orchestrator.scripts.introspection.loop_position import LoopJumps
 from ripieno.orchestrator.scripts.introspection.script_variables import ScriptVariables
 from ripieno.orchestrator.scripts.loading import data_order
+from ripieno.orchestrator.scripts.loading.library_generators import Place, find_generator
 from ripieno.orchestrator.scripts.loading.worker_draws import Report, WorkerDraws
 
 
@@ -86,13 +88,19 @@ class Resumption:
             with self.explain_errors():
                 state.values.load_state_dict(self.record.values)
 
-    def begin_epoch(self, state: TrainingState, peers: Peers, loaders: Sequence[Any], accumulate: int) -> int:
+    def begin_epoch(
+        self, state: TrainingState, buffers: RankBuffers, peers: Peers, loaders: Sequence[Any], accumulate: int
+    ) -> int:
         """Return the number of batches to leave out."""
         record = self.record
         start = record.epoch_start
         self.begin(state)
+        if record.buffers:
+            with self.explain_errors():
+                buffers.load(self.checkpoint.path / record.buffers)
         peers.restore(record.peers, self.checkpoint.manifest.step)
         data_order.write_global_generators(self._device, start.generators)
+        self._write_libraries(start.libraries)
         data_order.write_samplers(loaders, start.samplers)
         length = data_order.count_batches(loaders[0])
         if self.is_resized and start.length:
@@ -114,7 +122,7 @@ class Resumption:
             return "its loader gives other batches at every start. Derive their order from a seed and the epoch"
         if stream is not None and record.latest_batch not in (None, stream.digest_latest()):
             return "its loader gives other batches when it is read again. Give it a random generator of its own"
-        if weights != record.weights:
+        if record.weights not in (0, weights):
             return "its model does not load the weights that it has saved. Check that all ranks update them alike"
         return ""
 
@@ -129,8 +137,15 @@ class Resumption:
             with self.explain_errors():
                 load_gradients(state, self.checkpoint.path / record.gradients, is_resized=self.is_resized)
         data_order.write_global_generators(self._device, record.generators)
+        self._write_libraries(record.libraries)
         if not self._was_present:  # or it would share another rank's dropout
             torch.manual_seed(int(torch.randint(sys.maxsize >> 1, ())) + self._rank)
+
+    def _write_libraries(self, states: Mapping[Place, Any] | None) -> None:
+        """A rank that was absent keeps its own, or it would repeat another rank's numbers."""
+        for place, saved in states.items() if states and self._was_present else ():
+            if (generator := find_generator(place)) is not None:
+                data_order.write_generator(generator, saved)
 
     @contextmanager
     def explain_errors(self) -> Iterator[None]:

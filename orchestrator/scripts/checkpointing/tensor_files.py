@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
+from torch import Tensor, nn
 
 from ripieno.orchestrator.scripts.audit.value_digests import is_dense
 from ripieno.orchestrator.scripts.loading.data_order import compute_digest
@@ -46,6 +46,17 @@ def gather_messages(message: Any, *, is_alone: bool = False) -> list[Any]:
 def is_sharded(tensor: Tensor) -> bool:
     """Return whether FSDP2, tensor parallelism or ZeRO-3 has divided a tensor."""
     return hasattr(tensor, "to_local") or hasattr(tensor, "ds_tensor")
+
+
+def name_shards(model: nn.Module) -> dict[str, Tensor]:
+    """Return a model's parameters as they are between steps. FSDP1 has none, only views that come and go."""
+    parts: list[Any] = list(model.modules())
+    if any(type(part).__name__ == "FullyShardedDataParallel" for part in parts):
+        return {}
+    for part in parts:
+        if any(kind.__name__ == "FSDPModule" for kind in type(part).__mro__):
+            part.reshard()  # as `state_dict` does, since an evaluation leaves some gathered
+    return dict(model.named_parameters())
 
 
 def count_bytes(tensor: Tensor) -> int:

@@ -11,6 +11,7 @@ from torch import nn
 
 from ripieno.orchestrator.scripts.checkpoint_interfaces import TrainingState
 from ripieno.orchestrator.scripts.checkpointing.rank_record import get_checkpoint_dir
+from ripieno.orchestrator.scripts.checkpointing.tensor_files import digest_parts, is_sharded, name_shards
 from ripieno.orchestrator.scripts.loading.data_order import compute_digest
 from ripieno.orchestrator.scripts.script_sources import list_enclosing_items
 from ripieno.trainers.tensors.checksums import sum_bits
@@ -44,11 +45,11 @@ def estimate_size_bytes(state: TrainingState) -> int:
 
 
 def sum_weights(state: TrainingState) -> int:
-    """Return a checksum of the trainable parameters. It is 0 if they are sharded, and may be gathered at times."""
-    parameters = _list_parameters(state)
-    has_fsdp = any(hasattr(part, "reshard") for module in state.list_modules() for part in module.modules())
-    if has_fsdp or any(hasattr(parameter, "ds_id") or hasattr(parameter, "to_local") for parameter in parameters):
-        return 0
+    """Return a checksum of this rank's part of the trainable parameters."""
+    named = name_shards(nn.ModuleList(state.list_modules()))
+    parameters = [parameter for parameter in named.values() if not nn.parameter.is_lazy(parameter)]
+    if any(map(is_sharded, parameters)):
+        return sum(digest_parts({name: item for name, item in named.items() if item.requires_grad}).values())
     return sum(int(sum_bits([parameter.detach()])) for parameter in parameters if parameter.requires_grad)
 
 

@@ -30,6 +30,7 @@ from ripieno.orchestrator.scripts.frameworks.trainer_replica import Progress, Tr
 from ripieno.orchestrator.scripts.loading.data_order import count_batches
 
 LAST_FILE = "trainer_state.json"
+SAVE_METHODS = ("save_model", "_save")
 BEST_FIELDS = ("best_global_step", "best_model_checkpoint")
 
 
@@ -118,8 +119,9 @@ class TrainerCheckpoints(TrainingState):
         if save_model and "save_original_format" in signature(save_model).parameters:  # whose names it cannot load
             replaced.append((trainer.model, "save_pretrained", partial(save_model, save_original_format=False)))
         models = self._list_models()
+        may_omit = not trainer.model_init  # its model is built too late for `_load_frozen`
         with (
-            self.frozen.save(folder, self._list_optional(), is_lead=is_lead) as omitted,
+            self.frozen.save(folder, self._list_optional(), is_lead=is_lead, may_omit=may_omit) as omitted,
             omit_parameters(models, omitted),
             shard_checkpoints(trainer.accelerator),
             ExitStack() as stack,
@@ -149,9 +151,13 @@ class TrainerCheckpoints(TrainingState):
         return [trainer.model_wrapped if is_engine(trainer.model_wrapped) else trainer.model]
 
     def _list_optional(self) -> set[int]:
-        """peft leaves out its base model by itself. The model of `model_init` is built too late for `_load_frozen`."""
-        has_adapters = any(hasattr(part, "peft_config") for part in self._trainer.model.modules())
-        return set() if has_adapters or self._trainer.model_init else list_optional_parameters(self._list_models())
+        """peft saves only its adapters. A model's list of ignored keys, or a subclass, may leave out any part."""
+        trainer = self._trainer
+        has_adapters = any(hasattr(part, "peft_config") for part in trainer.model.modules())
+        is_custom = any(get_private(type(trainer), name).__module__ != "transformers.trainer" for name in SAVE_METHODS)
+        if has_adapters or is_custom or getattr(trainer.model, "_keys_to_ignore_on_save", None):
+            return set()
+        return list_optional_parameters(self._list_models())
 
     @contextmanager
     def _load_frozen(self, folder: Path) -> Iterator[None]:
@@ -161,6 +167,11 @@ class TrainerCheckpoints(TrainingState):
         load_optimizer = get_private(trainer, "_load_optimizer_and_scheduler")
 
         def load_other_weights(*args: Any, **kwargs: Any) -> None:
+            has_added_adapter = hasattr(trainer.model, "get_adapter_state_dict") and "peft_config" in vars(
+                trainer.model
+            )
+            if has_added_adapter and not trainer.is_fsdp_enabled:
+                return  # the library cannot load what it saves after `add_adapter`, so `frozen` has all of it
             models = self._list_models()
             omitted = self.frozen.list_omitted(folder)
             with omit_parameters(models, omitted), keep_parameters(models, omitted):

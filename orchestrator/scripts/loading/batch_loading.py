@@ -16,6 +16,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 
 from ripieno._shared.private_names import get_private
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.scripts.launch.autosave_channel import read_settings
 from ripieno.orchestrator.scripts.loading.worker_draws import Report, ReportingWorker, WorkerDraws
 from ripieno.orchestrator.scripts.ranks.ray_train import is_prepared_loader, move_to_device
 
@@ -55,7 +56,8 @@ class BatchReader:
         self.prefetch = loader.num_workers * (loader.prefetch_factor or 0)
         self._requests = _Requests()
         self._prepared = copy(loader) if is_prepared_loader(loader) else None  # a copy, since it is a weak key
-        self._worker = ReportingWorker(loader.worker_init_fn, loader.collate_fn)
+        is_saved = bool(loader.num_workers and read_settings())
+        self._worker = ReportingWorker(loader.worker_init_fn, loader.collate_fn, saves_libraries=is_saved)
         options = {name: getattr(loader, name) for name in OPTIONS} | {"worker_init_fn": self._worker.start}
         dataset: Any = _Batched(loader.dataset) if getattr(loader.dataset, "__getitems__", None) else loader.dataset
         self._create_loader = partial(

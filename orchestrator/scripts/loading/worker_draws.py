@@ -6,6 +6,7 @@ import pickle
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import chain
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -13,6 +14,7 @@ import torch
 from torch.utils.data import get_worker_info
 
 from ripieno.orchestrator.scripts.loading import data_order
+from ripieno.orchestrator.scripts.loading.library_generators import LibraryGenerators
 
 MAX_OBJECTS = 2000
 MAX_ITEMS = 64
@@ -45,11 +47,17 @@ class WorkerDraws(NamedTuple):
 class ReportingWorker:
     """Wraps a loader's `worker_init_fn` and `collate_fn`. Each worker process has a copy.
 
+    Args:
+        saves_libraries: The reports include the generators of installed libraries.
+
     Attributes:
         restored: What the workers that start now continue from.
     """
 
-    def __init__(self, start: Callable[[int], object] | None, collate: Callable[[Any], Any]) -> None:
+    def __init__(
+        self, start: Callable[[int], object] | None, collate: Callable[[Any], Any], *, saves_libraries: bool
+    ) -> None:
+        self._libraries = LibraryGenerators() if saves_libraries else None  # so that no worker searches all modules
         self.restored: WorkerDraws | None = None
         self._start = start
         self._collate = collate
@@ -60,11 +68,15 @@ class ReportingWorker:
         if self._start is not None:
             self._start(worker)
         self._generators = dict(self._list_generators())
+        self._libraries = self._libraries and LibraryGenerators()
         if self.restored is not None:
             shared, own = pickle.loads(self.restored.reports[worker].states)
             data_order.write_global_generators(CPU, shared)
             for name, generator in self._generators.items():
                 data_order.write_generator(generator, own.get(name))
+            if self._libraries is not None:
+                for place, generator in self._libraries.list_present().items():
+                    data_order.write_generator(generator, own.get(place))
 
     def collate(self, samples: Any) -> tuple[Any, Report | None]:
         """Return the batch, which is None without samples, and the report, which is None outside a worker."""
@@ -74,8 +86,10 @@ class ReportingWorker:
             return batch, None
         if self._late is None and len(samples):
             late = (name for name, item in self._list_generators() if item is not self._generators.get(name))
-            self._late = next(late, "")
-        own = {name: data_order.read_generator(generator) for name, generator in self._generators.items()}
+            created = () if self._libraries is None else map("".join, self._libraries.list_new())
+            self._late = next(chain(late, created), "")
+        generators = self._generators | ({} if self._libraries is None else self._libraries.list_present())
+        own = {name: data_order.read_generator(generator) for name, generator in generators.items()}
         return batch, Report(worker.id, pickle.dumps((data_order.read_global_generators(CPU), own)), self._late or "")
 
     def _list_generators(self) -> Iterator[tuple[str, Any]]:

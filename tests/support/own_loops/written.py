@@ -87,18 +87,24 @@ def write_script(*, is_declared, has_backups=False, is_in_function=False, **chan
     )
 
 
-def run_script(folder, text, stops=(), ranks=1, between=lambda folder: None, files=None, *, saves=True):
-    """Start a script again after each stop, and whenever it asks for that. `stops` count the steps of all starts."""
+def run_script(folder, text, stops=(), ranks=1, between=lambda folder: None, files=None, *, saves=True, kills=()):
+    """Start a script again after each stop or kill, and whenever it asks for that.
+
+    `stops` and `kills` count the steps of all starts. A start that is to be killed saves before every step.
+    """
     work = folder / "work"
     work.mkdir(parents=True)
     for name, content in {"train.py": text, **(files or {})}.items():
         (work / name).parent.mkdir(exist_ok=True)
         (work / name).write_text(dedent(content))
     output = folder / "output"
-    for _ in range(len(stops) + 2):
-        channel = open_channel(folder)
+    for _ in range(len(stops) + len(kills) + 2):
+        done = (folder / "steps").stat().st_size if (folder / "steps").exists() else 0
+        is_killed = min((step for step in (*stops, *kills) if step > done), default=0) in kills
+        channel = open_channel(folder, 1e-9 if is_killed else None)
         variables = {"WORLD_SIZE": str(ranks), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
         variables |= {"GLOO_SOCKET_IFNAME": "lo", "STOPS": json.dumps(stops), "RECORDS": str(folder)}
+        variables |= {"KILLS": json.dumps(kills)}
         variables |= channel.make_variables() if saves else {}
         commands = (
             Command(f"{__name__}:run", "train.py", output=output, folder=work, environment=variables | {"RANK": rank})
@@ -108,9 +114,8 @@ def run_script(folder, text, stops=(), ranks=1, between=lambda folder: None, fil
         if not any(codes):
             result = json.loads((folder / "result").read_text())
             return Outcome(result, (folder / "steps").stat().st_size, output.read_text())
-        assert channel.needs_restart or {*codes} <= {-signal.SIGTERM, 128 + signal.SIGTERM}, (
-            f"{output.read_text()}\n{text}"
-        )
+        has_ended = {*codes} <= {-signal.SIGTERM, 128 + signal.SIGTERM} or (is_killed and codes[0] == -signal.SIGKILL)
+        assert channel.needs_restart or has_ended, f"{output.read_text()}\n{text}"
         between(work)
     raise AssertionError(f"the script starts again and again:\n{output.read_text()}")
 
@@ -127,6 +132,9 @@ def count_step():
             file.write(".")
             if file.tell() in json.loads(os.environ["STOPS"]):
                 request_stop()
+            if file.tell() in json.loads(os.environ.get("KILLS", "[]")):
+                file.flush()
+                os.kill(os.getpid(), signal.SIGKILL)
 
 
 def report(*values):
