@@ -76,9 +76,14 @@ def find_library() -> str:
 
     One that builds on the training libraries, as TRL does, is named instead of them.
     """
-    packages = map(_get_package, takewhile(_is_library, _list_frames()))
-    callers = [package for package in packages if package not in INTERMEDIARIES]
+    callers = list_libraries()
     return next((package for package in callers if package not in LIBRARIES), callers[-1] if callers else "")
+
+
+def list_libraries() -> list[str]:
+    """Return the libraries through which the script makes the current call, innermost first."""
+    packages = map(_get_package, takewhile(_is_library, _list_frames()))
+    return [package for package in packages if package not in INTERMEDIARIES]
 
 
 def describe_caller() -> str:

@@ -49,7 +49,7 @@ def count_starts(folder):
 @pytest.mark.parametrize(
     "options",
     [
-        case("killed", faults={"kill": 1, "at": 14}, reduce_every=3),
+        case("killed", faults={"kill": 1, "at": 14}),
         case("first rank", SOAK, faults={"kill": 0}),
         case("any rank saves", SOAK, faults={"kill": 0}, uses_main=True),
         case("frozen", SOAK, faults={"kill": 1, "by": "SIGSTOP"}),
@@ -161,6 +161,28 @@ def test_all_ranks_restart_if_the_others_cannot_go_on(tmp_path, options):
     run(tmp_path, 2, *UNTRACKED, *script("endings:fail_replacement", **options))
     assert count_starts(tmp_path)[1 - options.get("victim", 1)] == 2
     assert len(load_results(tmp_path, 2)) == 2
+
+
+@pytest.mark.parametrize(
+    ("kind", "victim"),
+    [
+        ("sum", 1),
+        *(pytest.param(kind, 1, marks=SOAK) for kind in ("average", "frozen")),
+        *(pytest.param(kind, 0, marks=SOAK) for kind in ("average on rank 0", "object")),
+    ],
+)
+def test_no_peer_stands_in_for_a_lost_ranks_own_values(tmp_path, kind, victim):
+    run(tmp_path, 2, *UNTRACKED, *script("endings:keep_private_state", kind=kind, victim=victim))
+    first, second = load_results(tmp_path, 2)
+    assert first["name"] == second["name"]
+    if kind == "sum":
+        assert set((tmp_path / "sums").read_text().split()) == {"3"}
+    elif kind == "frozen":
+        assert (first["own"], second["own"]) == (16, 32)
+    elif kind != "object":  # the bias falls by 0.01 in each step
+        lag = sum(0.01 * 0.9**age for age in range(1, 17))
+        for result in (first, second) if kind == "average" else (first,):
+            assert result["average"] - result["bias"] == pytest.approx(lag, rel=1e-3)
 
 
 @SOAK

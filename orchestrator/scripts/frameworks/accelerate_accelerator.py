@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from ripieno._shared.private_names import get_private
-from ripieno._shared.warning_kinds import WarningText
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.backup_workers import MAX_LAG, BackupWorkers
 from ripieno.orchestrator.scripts.balancing.as_is_steps import AsIsLoop
@@ -272,7 +272,7 @@ class BalancedAccelerator(Accelerator):  # type: ignore[misc]
         )
         if replica is not None and is_unshared and not is_as_is and self.is_main_process:
             replica.state.warn(
-                WarningText(
+                Warn.WEAKER.text(
                     f"the loader of the loop at {find_line()} is not shared, so a skipped rank's batches are not "
                     "trained on, and a lost rank restarts the script. Iterate over `model.share(loader, "
                     "whole_epochs=False)`"

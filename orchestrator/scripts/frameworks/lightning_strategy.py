@@ -159,7 +159,9 @@ class BalancedStrategy(DDPStrategy):
             return super().reduce(tensor, group, choose_reduction(reduce_op))
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
-        with allow_copies(is_replicated()):
+        rank = find_member()
+        check = nullcontext() if rank is None or rank.state.is_joining else rank.collectives.guard.require_all_ranks()
+        with allow_copies(is_replicated()), check:
             parts = super().all_gather(tensor, group, sync_grads)
         return parts[:1] if is_replicated() else parts
 

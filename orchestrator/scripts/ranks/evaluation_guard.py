@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 
 from ripieno.orchestrator.errors import LoopError
@@ -70,6 +70,10 @@ class EvaluationGuard:
             yield
         finally:
             self.allows_copies = before
+
+    def require_all_ranks(self) -> AbstractContextManager[None]:
+        """Enclose a framework's collective that the script calls itself, perhaps for rows that it has evaluated."""
+        return self.watch(self.evaluation if self.is_active else Evaluation(is_replicated=False))
 
     @contextmanager
     def allow_any_source(self) -> Iterator[None]:

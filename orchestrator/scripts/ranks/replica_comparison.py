@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from ripieno._shared.ballots import Checksum, Position
-from ripieno._shared.warning_kinds import WarningText
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.scripts.ranks.rank_state import RankState, format_ranks
 from ripieno.trainers.gradient_exchange.rendezvous import describe_machine
 from ripieno.trainers.tensors.checksums import sum_bits
@@ -19,6 +19,7 @@ PROJECTIONS = 16
 DRIFT = 0.02
 """Ranks on different processors round differently. They may differ by this share of how far the weights have moved."""
 
+NEEDS_RESTART = "a lost rank could not be replaced without a restart"
 SAME_UPDATE = (
     "Every rank must make the same update: do not let it depend on the rank, on its loss or on random numbers, and "
     "pass all state that it uses to BackupWorkers."
@@ -53,11 +54,13 @@ class ReplicaComparison:
     Attributes:
         is_mixed: The ranks are on different kinds of machines, or have been.
         difference: Says how two ranks differ, if they do.
+        own_state: Says which untrained state has differed between ranks, so that no peer can give it to a new one.
     """
 
     def __init__(self, state: RankState) -> None:
         self.is_mixed = False
         self.difference = ""
+        self.own_state = ""
         self._state = state
         self._first: dict[tuple[int, bool], tuple[int, Checksum]] = {}  # by step: the first rank that had a checksum
 
@@ -75,27 +78,22 @@ class ReplicaComparison:
             if difference := self._explain(own, expected, where):
                 self.difference = self.difference or difference
                 self._state.fail(difference)
-            elif not self.is_mixed and self._state.rank == first:
-                self._warn_of_untrained_state(own, expected)
+            elif not (self.is_mixed or self.own_state):
+                self._note_own_state(own, expected, warns=self._state.rank == first)
         while len(self._first) > kept_steps:
             del self._first[min(self._first)]
 
-    def _warn_of_untrained_state(self, own: Checksum, other: Checksum) -> None:
+    def _note_own_state(self, own: Checksum, other: Checksum, *, warns: bool) -> None:
         """What no gradient updates may differ between ranks, as under DDP."""
         if own.frozen != other.frozen:
-            self._state.warn(
-                WarningText(
-                    "a frozen parameter differs between ranks, so a replacement gets a peer's value; if it is a moving "
-                    "average, update it on all ranks, after `optimizer.step()`"
-                )
+            self.own_state = (
+                "a frozen parameter differs between ranks. If it is a moving average, update it on all ranks, after "
+                "`optimizer.step()`"
             )
-        if own.other_modules != other.other_modules:
-            self._state.warn(
-                WarningText(
-                    "a registered module, such as a moving average, differs between ranks, so a replacement may get "
-                    "a wrong copy; update it on all ranks"
-                )
-            )
+        elif own.other_modules != other.other_modules:
+            self.own_state = "a registered module, such as a moving average, differs between ranks. Update it on all"
+        if self.own_state and warns:
+            self._state.warn(Warn.SLOWER.text(f"{NEEDS_RESTART}, because {self.own_state}"))
 
     def _explain(self, own: Checksum, other: Checksum, where: str) -> str:
         if own.batches != other.batches:

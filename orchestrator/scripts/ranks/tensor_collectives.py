@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Callable, Collection, Sequence
 from functools import partial, reduce
 
@@ -10,12 +11,12 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ripieno._shared.warning_kinds import WarningText
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.launch.replacements import is_replacement
 from ripieno.orchestrator.scripts.ranks.rank_state import RankState, format_ranks
 from ripieno.orchestrator.scripts.ranks.script_collectives import Collectives
-from ripieno.orchestrator.scripts.script_lines import describe_caller
+from ripieno.orchestrator.scripts.script_lines import describe_caller, list_libraries
 from ripieno.trainers.gradient_exchange.process_group import Group
 
 REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
@@ -41,9 +42,12 @@ GLOO_DTYPES = {
 GATHER_BYTES = 1 << 16
 """An all-reduce whose tensors together are no larger gathers them, which takes fewer hops than gloo's ring."""
 
+TRAINERS = {"transformers", "trl", "lightning", "lightning_fabric", "pytorch_lightning"}
+"""Outside an evaluation, their own collectives count labels and average the training logs, for the present ranks."""
+
 
 class TensorCollectives:
-    """An absent rank is taken to have sent the same as a present one. Methods raise LoopError.
+    """Methods raise LoopError, as for an absent rank. Only in a framework's own calls does a present one stand in.
 
     Every rank gets every rank's part, so that any of them can tell a new rank the results of the first collectives.
     """
@@ -52,6 +56,7 @@ class TensorCollectives:
         self._state = state
         self._collectives = collectives
         self._sharding = ""  # the call in training that has given each rank a part of its own
+        self._has_differed = False  # the latest broadcast has replayed another value than this new rank's
 
     def broadcast(self, name: str, tensor: Tensor, source: int) -> Tensor:
         """Return the source's tensor."""
@@ -77,16 +82,19 @@ class TensorCollectives:
                 f"{describe_caller()} calls {name} from rank {source}, which is absent. Unlike all_gather, it needs "
                 "that rank."
             )
-        if data is None:
-            return tensor
-        if is_source and state.is_joining and encode_tensor(tensor) != encode_tensor(data):
-            state.warn(
-                WarningText(
-                    f"rank {state.rank} broadcasts another value than the process that it replaces. A tensor gets the "
-                    "earlier value; to restore an object, keep it in a dict that you pass to BackupWorkers"
-                )
+        if is_source and state.is_joining:
+            self._require_same_object(encode_tensor(tensor), data)
+        return tensor if data is None else data.view(tensor.dtype).view(tensor.shape)
+
+    def _require_same_object(self, own: bytes, earlier: Tensor | None) -> None:
+        """A tensor gets the earlier value, but `broadcast_object_list`, which sends its sizes first, keeps objects."""
+        self._has_differed = self._has_differed if earlier is None else own != encode_tensor(earlier)
+        if self._has_differed and own.startswith(pickle.PROTO) and own.endswith(pickle.STOP):
+            raise LoopError(
+                f"{describe_caller()} broadcasts another object than in the process that rank {self._state.rank} "
+                "replaces, and the other ranks have the earlier one. To let a new rank get that too, take the first "
+                "result of `all_gather_object`, or broadcast a tensor."
             )
-        return data.view(tensor.dtype).view(tensor.shape)
 
     def gather(self, name: str, tensor: Tensor) -> list[Tensor]:
         """Return each rank's tensor."""
@@ -148,13 +156,16 @@ class TensorCollectives:
             raise LoopError(f"{self._sharding}, so {name} needs {format_ranks(absent)} too. All ranks must restart.")
         guard = self._collectives.guard
         guard.check(name, absent)
-        if absent and state.rank == present[0] and not (state.is_joining or guard.allows_copies):
-            state.warn(
-                WarningText(
-                    f"{name} repeats other ranks' values for the absent {format_ranks(absent)}, so a metric over "
-                    "sharded data covers only part of it. Evaluate with `model.map_batches`"
+        if absent and not (state.is_joining or guard.allows_copies):
+            callers = list_libraries()
+            if not callers or callers[-1] not in TRAINERS or set(callers) - TRAINERS - {"accelerate", "torchmetrics"}:
+                raise LoopError(
+                    f"{describe_caller()} calls {name}, which lacks the value of the absent {format_ranks(absent)}. "
+                    "All ranks must restart. To avoid that, log with `step.log` or `model.average`, and evaluate with "
+                    "`model.map_batches`."
                 )
-            )
+            if state.rank == present[0]:
+                state.warn(Warn.RECOVERED.text(f"the training logs leave out the absent {format_ranks(absent)}"))
         return [present[rank % len(present)] if rank in absent else rank for rank in range(state.world_size)]
 
 

@@ -15,16 +15,17 @@ import torch
 from torch import Tensor, nn
 
 from ripieno._shared.ballots import OVERLAP_BYTES, Part, Wish
-from ripieno._shared.warning_kinds import Warn, WarningText
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.scripts.audit.state_audit import is_ignored
 from ripieno.orchestrator.scripts.introspection.epoch_position import EpochPosition
 from ripieno.orchestrator.scripts.introspection.loop_numbering import list_enumerating_modules
 from ripieno.orchestrator.scripts.introspection.unregistered_copies import CopyFinder
 from ripieno.orchestrator.scripts.loading.batch_dealing import Dealer
 from ripieno.orchestrator.scripts.ranks.metric_names import claim_names
 from ripieno.orchestrator.scripts.ranks.rank_connections import GRADIENT_GROUP, Rank
-from ripieno.orchestrator.scripts.ranks.replica_comparison import project
+from ripieno.orchestrator.scripts.ranks.replica_comparison import NEEDS_RESTART, project
 from ripieno.orchestrator.scripts.ranks.step_averaging import ExchangedModel, StepResult
 from ripieno.orchestrator.scripts.ranks.step_exchange import LOGGED, average_logged
 from ripieno.orchestrator.scripts.replica.backward_hooks import ANCHOR, BackwardHooks
@@ -44,6 +45,9 @@ from ripieno.trainers.gradient_exchange.quorum_all_reduce import Pass
 
 MAX_PREFETCH = 8
 """A loop that takes more batches than this ahead of its first step is passing over them."""
+
+NEW_RANK_STEPS = 64
+"""A copy of the model that changes within so many steps of a new rank is taken to be older than that rank."""
 
 
 class Standing(NamedTuple):
@@ -104,6 +108,8 @@ class LoopReplica(BackwardHooks):
         self._has_repeated_hooks = False
         self._has_rehearsed_copy = False
         self._copies = CopyFinder()
+        self._unregistered = ""  # names a copy of the model that a new rank would lack
+        self._is_new_until = -1
         self.read_wish: Callable[[], Wish] = lambda: Wish.NOTHING
         self._wish = Wish.NOTHING  # of all ranks
         self._pause = 0
@@ -197,7 +203,7 @@ class LoopReplica(BackwardHooks):
         state.is_training = True
         self._must_prepare = False
         registered.forget_updates()
-        self._warn_of_copies()
+        self._find_copies()
         self._admit_new_ranks()
         if self.step >= registered.check_at:
             registered.schedule_check(self.step)
@@ -453,6 +459,7 @@ class LoopReplica(BackwardHooks):
         self.registered.set_progress(peer.progress, self.state.rank)
         self.state.resumed_step = peer.resumed_step
         self.step = peer.step
+        self._is_new_until = peer.step + NEW_RANK_STEPS
         self.epoch = peer.epoch
         self.dealer = peer.dealer
         self.metrics = peer.metrics
@@ -464,6 +471,8 @@ class LoopReplica(BackwardHooks):
     def _admit_new_ranks(self) -> None:
         if self._pause <= self.rank.admissions:
             return
+        if cause := self._unregistered or self.rank.steps.comparison.own_state:
+            raise LoopError(f"all ranks must restart to include a new one, because {cause}.")
         self._wish = Wish.NOTHING  # as on the new ranks; the next step brings it again
         self._wait_for_device()
         standing = Standing(
@@ -490,19 +499,24 @@ class LoopReplica(BackwardHooks):
         )
         steps.publish_checksum(checksum._replace(ends_epoch=ends_epoch))
 
-    def _warn_of_copies(self) -> None:
-        if not self.rank.may_be_replaced or self.state.rank != self.dealer.ranks[0]:
+    def _find_copies(self) -> None:
+        """Every rank looks, since the only one with a moving average may be the one that is lost or new."""
+        if not self.rank.may_be_replaced or self._unregistered:
             return
         objects = (*self.registered.shared.objects, *self.registered.local.objects)
         others = (item for item in objects if not isinstance(item, ModuleState))
-        for name in self._copies.find_if_due(self.tensors.module, others):
-            self.state.warn(
-                WarningText(
-                    f"`{name}` is a copy of the model that changes, but it is not registered, so a new rank would "
-                    "start it again. Pass it to `model.register`, or make it part of the state that your framework "
-                    "saves"
-                )
-            )
+        find = self._copies.find if self._pause > self.rank.admissions else self._copies.find_if_due
+        name = next((name for name in find(self.tensors.module, others) if not is_ignored(name)), "")
+        if not name:
+            return
+        self._unregistered = (
+            f"`{name}` is a copy of the model that changes, and is not registered. Pass it to `model.register`, or "
+            "make it part of the state that your framework saves"
+        )
+        if self.step <= self._is_new_until:
+            raise LoopError(f"all ranks must restart to include a new one, because {self._unregistered}.")
+        if self.state.rank == self.dealer.ranks[0]:
+            self.state.warn(Warn.SLOWER.text(f"{NEEDS_RESTART}, because {self._unregistered}"))
 
     def _rehearse_copy(self) -> None:
         """Warn of what would make a replacement fail, long before one is needed."""
@@ -516,4 +530,4 @@ class LoopReplica(BackwardHooks):
                 "`model.share(loader)`"
             )
         for risk in risks:
-            self.state.warn(Warn.SLOWER.text(f"a lost rank could not be replaced without a restart, because {risk}"))
+            self.state.warn(Warn.SLOWER.text(f"{NEEDS_RESTART}, because {risk}"))

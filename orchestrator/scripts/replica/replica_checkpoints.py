@@ -67,16 +67,21 @@ class WorkersState(TrainingState):
         return [*self._modules, *(item for item in registered if not isinstance(item, ModuleState))]
 
     def save(self, folder: Path, *, is_lead: bool) -> Any:
-        if is_lead:
-            self._shared.write(folder)
+        own = ""  # the subfolder of a rank whose untrained weights may differ from the lead's
+        if not is_lead and self._replica is not None and self._replica.rank.steps.comparison.own_state:
+            own = f"own-{self._replica.state.rank}"
+            (folder / own).mkdir()
+        if is_lead or own:
+            self._shared.write(folder / own)
         local = {}
         if self._replica is not None and self._local.objects:
             local = self._replica.registered.local_states | {self._replica.state.rank: self._local.encode()}
         counters = [(hooks.step, hooks.metrics) for hooks in self._hooks]
-        return {"local": local, "counters": counters, "plain": b"" if is_lead else self._select_plain().encode()}
+        plain = b"" if is_lead else self._select_plain().encode()
+        return {"local": local, "counters": counters, "plain": plain, "folder": own}
 
     def load(self, folder: Path, own: Any) -> None:
-        self._shared.read(folder)
+        self._shared.read(folder / own.get("folder", ""))
         if own.get("plain"):
             plain = self._select_plain()
             plain.decode(own["plain"])

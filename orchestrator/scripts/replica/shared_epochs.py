@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import DataLoader
 
-from ripieno._shared.warning_kinds import WarningText
+from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.checkpointing.autosave import Autosave, find_autosave
 from ripieno.orchestrator.scripts.loading.batch_loading import BatchLoader, Shards, has_own_iteration
@@ -157,7 +157,7 @@ class SharedEpochs:
         dealer, state = self._replica.dealer, self._replica.state
         if (share := dealer.shortfall / dealer.blocks.per_epoch) >= 0.01 and state.rank == dealer.ranks[0]:
             state.warn(
-                WarningText(
+                Warn.WEAKER.text(
                     f"an epoch of {len(self._loader):,} iterations has left out {share:.0%} of the batches, because "
                     "ranks were skipped or absent; train for longer to use as much data as DDP"
                 )
@@ -168,9 +168,9 @@ class SharedEpochs:
         state = self._replica.state
         if state.rank == min(map(int, dealer.in_time), default=dealer.ranks[0]) and not dealer.has_warned:
             state.warn(
-                WarningText(
+                Warn.RECOVERED.text(
                     f"the loop at {find_line()} goes on past its {len(self._loader):,} iterations, to train on the "
-                    "batches of skipped or absent ranks. If it computes with `len(loader)`, pass whole_epochs=False"
+                    "batches of skipped or absent ranks. For epochs of `len(loader)` steps, pass whole_epochs=False"
                 )
             )
         dealer.has_warned = True

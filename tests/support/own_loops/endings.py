@@ -1,8 +1,10 @@
 """Scripts whose ranks do not end together."""
 
+import os
 import signal
 import sys
 import time
+from copy import deepcopy
 from pathlib import Path
 
 import torch
@@ -98,3 +100,32 @@ def draw_numbers():
         optimizer.step()
         faults.after_step(model.step)
     return set(data)
+
+
+def keep_private_state(kind, victim=1):
+    """Kill a rank in a loop whose results need state that no peer could give to a replacement."""
+    init_process_group()
+    faults = Faults(kill=victim)
+    torch.manual_seed(0)
+    module = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
+    module.own = nn.Parameter(torch.zeros(()), requires_grad=False)
+    optimizer = torch.optim.SGD(module[:2].parameters(), 0.01)
+    average = deepcopy(module)
+    dist.broadcast_object_list(name := [os.getpid() if kind == "object" else 0])
+    model = BackupWorkers(module, optimizer, quorum="full")
+    while model.step < 16:
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        with torch.no_grad():
+            if kind == "average" or (kind == "average on rank 0" and get_rank() == 0):
+                for mean, parameter in zip(average.parameters(), module.parameters(), strict=True):
+                    mean.lerp_(parameter, 0.1)
+            if kind == "frozen":
+                module.own += get_rank() + 1
+        if kind == "sum":
+            dist.all_reduce(total := torch.tensor(get_rank() + 1))
+            with Path("sums").open("a") as file:
+                print(int(total), file=file)
+        faults.after_step(model.step)
+    return {"average": average[1].bias.item(), "bias": module[1].bias.item(), "own": module.own.item(), "name": name}

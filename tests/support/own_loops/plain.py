@@ -45,11 +45,11 @@ def train(
 ):  # fmt: skip
     is_ddp, rank = quorum == "ddp", get_rank()
     dist.init_process_group("gloo") if is_ddp else init_process_group()
-    dist.broadcast_object_list(name := [time.time()])
+    dist.all_gather_object(name := [None] * dist.get_world_size(), time.time())
     torch.manual_seed(rank)
     module, data = Gpt(**dict(gpt)).to(device), make_tokens(samples)
     loader = DataLoader(data, 2, sampler=(sampler := DistributedSampler(data)), num_workers=loaders)
-    optimizer, counters = make_optimizer(module), {"steps": 0, "name": name}
+    optimizer, counters = make_optimizer(module), {"steps": 0}
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, epochs * (len(loader) // accumulate))
     scaler, faults = torch.amp.GradScaler("cpu", 64.0, growth_interval=4, enabled=scale), Faults(**dict(faults))
     if not slow_body:
@@ -100,8 +100,7 @@ def train(
             if uses_main and model.is_main:
                 Path("main").write_text(str(rank))
             faults.after_step(step)
-    registered = counters.pop("name")  # the source of broadcast_object_list does not receive
-    state = counters.pop("steps"), scheduler.last_epoch, scaler.get_scale(), name if rank else registered
+    state = counters.pop("steps"), scheduler.last_epoch, scaler.get_scale(), name[0]
     weights = {key: tensor.cpu() for key, tensor in module.state_dict().items()}
     return {"weights": weights, "state": state, "losses": losses, "steps": counters, "means": means}
 
