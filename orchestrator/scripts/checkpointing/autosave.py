@@ -133,14 +133,17 @@ def _find_whole(settings: AutosaveSettings) -> tuple[Checkpoint | None, list[Dam
     for damage in damaged:
         folder.protect(damage)
     if damaged and latest is None:
-        path, cause = damaged[0]
-        remedy = (
-            f"delete `{AUTOSAVE_PART}/{path.name}` from the run's storage to use the checkpoint before it"
-            if settings.is_mirrored
-            else f"delete the run's folder `{AUTOSAVE_PART}` to train from the first step"
-        )
-        raise LoopError(f"the checkpoint {path} cannot be loaded, because {cause}. Restore that file, or {remedy}.")
+        raise _explain_damage(settings, *damaged[0])
     return latest, damaged
+
+
+def _explain_damage(settings: AutosaveSettings, path: Path, cause: str) -> LoopError:
+    remedy = (
+        f"delete `{AUTOSAVE_PART}/{path.name}` from the run's storage to use the checkpoint before it"
+        if settings.is_mirrored  # a node downloads only the newest
+        else f"delete the run's folder `{AUTOSAVE_PART}` to train from the first step"
+    )
+    return LoopError(f"the checkpoint {path} cannot be loaded, because {cause}. Restore that file, or {remedy}.")
 
 
 class Autosave:
@@ -477,6 +480,10 @@ class Autosave:
         resumption = self.resumption
         assert resumption is not None
         manifest = resumption.checkpoint.manifest
+        if self._settings.is_mirrored:  # the load has downloaded further files
+            causes = self._peers.gather(self._folder.find_damage(*resumption.checkpoint))
+            if cause := _find_first(causes):
+                raise _explain_damage(self._settings, resumption.checkpoint.path, cause)
         loops = loop_position.describe_loops(self._list_loops())
         order = data_order.compute_digest(get_order())
         own = resumption.find_difference(loops, self._epoch_start, order, self._held.stream, sum_weights(self.state))

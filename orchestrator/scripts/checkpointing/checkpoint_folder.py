@@ -91,7 +91,7 @@ class CheckpointFolder:
                 continue
             if manifest.format > FORMAT:
                 raise LoopError(f"the checkpoint {path} has format {manifest.format}. Upgrade Ripieno to load it.")
-            if not (cause := self._find_damage(path, manifest, reads_files=reads_files)):
+            if not (cause := self.find_damage(path, manifest, reads_files=reads_files)):
                 return Checkpoint(path, manifest), damaged
             damaged.append(Damage(path, cause))
         return None, damaged
@@ -104,7 +104,8 @@ class CheckpointFolder:
         with suppress(OSError):
             (damage.path / DAMAGED).write_text(damage.cause, encoding="utf-8")
 
-    def _find_damage(self, path: Path, manifest: Manifest, *, reads_files: bool) -> str:
+    def find_damage(self, path: Path, manifest: Manifest, *, reads_files: bool = True) -> str:
+        """Return how the files that this node has of a checkpoint differ from those that were saved, or ""."""
         if manifest.checksums and f"-step-{manifest.step}-" not in path.name:
             return f"its file {MANIFEST} has changed since it was written"
         try:

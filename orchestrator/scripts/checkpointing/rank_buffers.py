@@ -18,7 +18,7 @@ from ripieno.orchestrator.scripts.checkpointing.tensor_files import count_bytes,
 
 
 class RankBuffers:
-    """One rank's side. Those that are large and have not changed since the first step are left to the library."""
+    """One rank's side. Those that are large and have not changed since the first step are only compared."""
 
     def __init__(self, state: TrainingState) -> None:
         self._state = state
@@ -28,7 +28,7 @@ class RankBuffers:
     def begin_training(self) -> None:
         self._initial = digest_parts({key: item for key, item in self._list().items() if key not in self._loaded})
 
-    def choose_file(self, peers: Peers, rank: int) -> tuple[str, dict[str, Tensor]]:
+    def choose_file(self, peers: Peers, rank: int) -> tuple[str, dict[str, Tensor | int]]:
         """Return this rank's file or "", and what it must write there. All ranks call it. Equal ones share a file."""
         if self._state.frozen is None:
             return "", {}
@@ -37,17 +37,22 @@ class RankBuffers:
         keys = sorted(digests, key=lambda key: count_bytes(buffers[key]))
         totals = accumulate(count_bytes(buffers[key]) for key in keys)
         saved = {
-            key: digests[key]
+            key
             for key, total in zip(keys, totals, strict=True)
             if total <= SMALL_FROZEN_BYTES or digests[key] != self._initial.get(key)
         }
-        writer = min(other for other, theirs in peers.gather(saved).items() if theirs == saved)
-        written = {key: buffers[key].detach() for key in saved if writer == rank}
-        return f"buffers-{writer}.pt" if saved else "", written
+        writer = min(other for other, theirs in peers.gather(digests).items() if theirs == digests)
+        content = {key: buffers[key].detach() if key in saved else digests[key] for key in digests if writer == rank}
+        return f"buffers-{writer}.pt" if digests else "", content
 
     def load(self, file: Path) -> None:
-        """Restore the buffers, once the library has loaded its files. Raises KeyError if the model lacks a layer."""
-        saved: dict[str, Tensor] = torch.load(file, map_location="cpu", weights_only=True)
+        """Restore the buffers, once the library has loaded its files. Raises KeyError or ValueError."""
+        content = torch.load(file, map_location="cpu", weights_only=True)
+        saved = {key: value for key, value in content.items() if isinstance(value, Tensor)}
+        compared = {key: buffer for key, buffer in self._list().items() if key in content and key not in saved}
+        for key, digest in digest_parts(compared).items():
+            if digest != content[key]:
+                raise ValueError(f"the buffer `{key.partition('.')[2]}` has other values than in the start that saved")
         layers = self._name_layers()
         for key, value in saved.items():
             prefix, _, name = key.rpartition(".")
