@@ -30,8 +30,8 @@ Place: TypeAlias = tuple[str, ...]
 
 MAX_DEPTH = 8
 MAX_ITEMS = 1024  # a longer container holds data
-SCALARS = frozenset({str, bytes, int, float, complex, bool, type(None)})
-LEAVES = (ModuleType, str, bytes, int, float, torch.Tensor, np.ndarray, np.generic, DataLoader, random.SystemRandom)
+SCALARS = (str, bytes, int, float, complex, bool, type(None))
+LEAVES = (*SCALARS, ModuleType, torch.Tensor, np.ndarray, np.generic, DataLoader, random.SystemRandom)
 CREATION = re.compile(rb"Random\b|RandomState|default_rng|check_random_state|Generator\(")
 
 _searched: dict[str, bool] = {}  # the modules that a search has seen, and whether they count
@@ -99,7 +99,7 @@ def _search() -> dict[Place, Any]:
             found[place] = value
         elif len(place) <= MAX_DEPTH:
             for name, part in _list_parts(value).items():
-                if type(part) not in SCALARS and id(part) not in seen and _is_searched(part):
+                if id(part) not in seen and _is_searched(part):
                     seen[id(part)] = part
                     pending.append(((*place, name), part))
     _watched.update(place[0].partition(".")[0] for place in found)
@@ -115,9 +115,12 @@ def _creates_generators(module: str) -> bool:
 
 def _is_searched(value: Any) -> bool:
     kind: type = type(value)  # `isinstance` would run the code of a proxy
-    if kind is FunctionType or issubclass(kind, type):
-        return may_keep_generators(str(getattr(value, "__module__", "")))
-    return _is_searched_class(kind)
+    try:
+        if kind is FunctionType or issubclass(type(value), type):
+            return may_keep_generators(str(value.__module__))
+        return _is_searched_class(kind)
+    except Exception:  # a metaclass may refuse anything, even a hash
+        return False
 
 
 @cache
@@ -137,7 +140,7 @@ def _list_parts(value: Any) -> Mapping[str, Any]:
         items = list(dict.items(value)) if dict.__len__(value) <= MAX_ITEMS else []
         return {f"[{_name_key(key, number)}]": item for number, (key, item) in enumerate(items)}
     if base := next((base for base in (list, tuple, deque) if issubclass(kind, base)), None):
-        held = list(base.__iter__(value)) if base.__len__(value) <= MAX_ITEMS else []  # type: ignore[attr-defined]
+        held = list(base.__iter__(value)) if base.__len__(value) <= MAX_ITEMS else []
         return {f"[{number}]": item for number, item in enumerate(held)}
     if kind in (MethodType, BuiltinMethodType):
         return {".__self__": value.__self__}
@@ -155,7 +158,7 @@ def _list_parts(value: Any) -> Mapping[str, Any]:
 
 def _read_attributes(value: Any) -> list[tuple[str, Any]]:
     kind: type = type(value)
-    if issubclass(kind, type):
+    if issubclass(type(value), type):
         return list(type.__dict__["__dict__"].__get__(value).items())
     attributes = []
     with suppress(Exception):  # a proxy may raise anything
