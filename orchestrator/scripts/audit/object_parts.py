@@ -11,7 +11,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, cached_property, partial
 from itertools import islice
-from types import BuiltinMethodType, FunctionType, GeneratorType, MemberDescriptorType, MethodType, ModuleType
+from types import BuiltinMethodType, FunctionType, GeneratorType, MethodType, ModuleType
 from typing import Any
 from zlib import crc32
 
@@ -21,7 +21,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from ripieno.orchestrator.scripts.audit.known_classes import is_passed_over, is_users, list_inherited_attributes
+from ripieno.orchestrator.scripts.known_classes import is_passed_over, is_users, list_inherited_attributes, list_slots
 from ripieno.orchestrator.scripts.loading.data_order import GENERATORS, compute_digest, read_generator
 from ripieno.orchestrator.scripts.script_lines import read_generator_scope
 
@@ -156,12 +156,6 @@ def _read_attributes(value: Any) -> dict[str, Any]:
         with suppress(AttributeError):
             attributes[name] = slot.__get__(value)
     return attributes
-
-
-@cache
-def list_slots(kind: type) -> list[tuple[str, Any]]:
-    items = (item for base in kind.__mro__ if "__slots__" in vars(base) for item in vars(base).items())
-    return [(name, item) for name, item in items if type(item) is MemberDescriptorType]
 
 
 @cache

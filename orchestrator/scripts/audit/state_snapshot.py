@@ -19,7 +19,6 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from ripieno.orchestrator.scripts.audit.known_classes import is_passed_over, is_users
 from ripieno.orchestrator.scripts.audit.object_parts import (
     MAX_ITEMS,
     SEQUENCES,
@@ -31,6 +30,7 @@ from ripieno.orchestrator.scripts.audit.object_parts import (
 )
 from ripieno.orchestrator.scripts.audit.process_settings import read_process_settings
 from ripieno.orchestrator.scripts.audit.value_digests import UNREAD, Digests, is_dense
+from ripieno.orchestrator.scripts.known_classes import is_passed_over, is_users
 from ripieno.orchestrator.scripts.loading.data_order import GENERATORS
 from ripieno.orchestrator.scripts.script_lines import list_scopes
 from ripieno.orchestrator.scripts.script_sources import list_tested_names

@@ -21,8 +21,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
-from ripieno.orchestrator.scripts.audit.known_classes import is_users, may_keep_generators
-from ripieno.orchestrator.scripts.audit.object_parts import list_slots
+from ripieno.orchestrator.scripts.known_classes import is_users, list_slots, may_keep_generators
 from ripieno.orchestrator.scripts.loading.data_order import GENERATORS
 
 Place: TypeAlias = tuple[str, ...]

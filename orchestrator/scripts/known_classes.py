@@ -1,4 +1,4 @@
-"""The code whose state the audit leaves out. Everything else counts."""
+"""The code whose state the audit and the search for generators leave out. Everything else counts."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ import sys
 from functools import cache
 from importlib.metadata import Distribution
 from pathlib import Path
+from types import MemberDescriptorType
+from typing import Any
 
 from torch import nn
 
@@ -92,6 +94,12 @@ def list_inherited_attributes(kind: type) -> frozenset[str]:
         if is_passed_over(str(base.__module__)):
             names |= _list_assigned(str(base.__module__))
     return frozenset(names)
+
+
+@cache
+def list_slots(kind: type) -> list[tuple[str, Any]]:
+    items = (item for base in kind.__mro__ if "__slots__" in vars(base) for item in vars(base).items())
+    return [(name, item) for name, item in items if type(item) is MemberDescriptorType]
 
 
 @cache
