@@ -130,7 +130,7 @@ def search_objective(kind):
     if kind == "function":
         search |= {"objective": "objective:score", "workers": 1, "trial_resources": {"cpu": 0.25}}
     else:
-        search |= {"command": [sys.executable, "objective.py", "{x}"], "workers": 3}
+        search |= {"command": [sys.executable, "objective.py", "{x}"], "workers": 3, "shared_files": ["starts"]}
     with count_leaks(GROUP):
         require_one_failed_trial(ripieno.run({"search": search, **COMMON}))
     assert sorted(Path("starts").read_text().split()) == ["0", "1", "2"]

@@ -89,7 +89,7 @@ def run(cluster, tmp_path, monkeypatch):
 
 
 def make_search(**options):
-    program = {} if "command" in options else {"objective": "script:score"}
+    program = {"shared_files": ["places"]} if "command" in options else {"objective": "script:score"}
     space = {"x": {"choice": list(range(8))}}
     return {**program, "metric": "loss", "method": "grid", "workers": 2, "space": space, **options}
 

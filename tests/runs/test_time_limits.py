@@ -239,7 +239,6 @@ def test_a_rank_is_replaced_without_end_unless_it_dies_too_often(monkeypatch, tm
         threads=1,
         seed=0,
         folder=".",
-        run_folder=".",
         checkpoints=".",
         tracking={},
     )

@@ -21,6 +21,7 @@ from ripieno.orchestrator.engine.storage.code_copies import copy_folders, write_
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.replay.restore_backup import fetch_run
+from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runtime.user_code.kept_code import use_copy
 from ripieno.orchestrator.search.trials.function_process import FunctionProcess
 from ripieno.orchestrator.search.trials.objective_loading import FunctionSource
@@ -192,6 +193,23 @@ def test_a_resume_by_hand_takes_a_fix_and_records_both_versions(tmp_path):
     code = download_code(outcome, tmp_path)
     assert [code[f"{n}/source/kept_layers.py"] for n in (1, 2)] == [LAYERS, LAYERS.replace("ReLU", "Tanh")]
     assert json.loads(code["2/code.json"])["commit"] == ""
+
+
+@pytest.mark.parametrize("edit", ["Tanh", "Missing", "moved"])
+def test_a_requeued_run_keeps_its_code(edit, tmp_path):
+    spec = SPEC | UNTRACKED | {"state": str(tmp_path / "runs")}
+    expected = train("whole", spec)
+    stop = StopAfter(8)
+    train("cut", spec, observers=[stop], stop=stop)
+    set_activation(edit)
+    sys.path.remove(str(folder := write_files(Path.cwd(), {"run.json": json.dumps(spec)})))
+    if edit == "moved":  # as a Ray job's working directory is
+        folder = folder.rename(tmp_path / "moved")
+    for name in ("kept_task", "kept_layers"):
+        sys.modules.pop(name, None)
+    status, output = run_command(["run", "run.json", "--name", "cut", "--resume", "--debug"], folder)
+    assert status == 0, output
+    assert load_outcome(tmp_path / "runs/cut").weights_sha256 == expected.weights_sha256
 
 
 @pytest.mark.parametrize("change", ["deleted", "moved"])

@@ -179,7 +179,7 @@ def save(*_):
 if not saved.exists():
     signal.signal(signal.SIGTERM, save)
     saved.with_name("pid").write_text(str(os.getpid()))
-    saved.with_name("pid").rename("waiting-" + sys.argv[2])
+    saved.with_name("pid").rename("waiting/" + sys.argv[2])
     time.sleep(600)
 print("usage: prints RIPIENO_METRICS lines")
 print("\\r 50%|#  | 1/2\\r100%|###| 2/2", end="")
@@ -189,11 +189,12 @@ print("RIPIENO_METRICS", saved.read_text())
 
 class StopOnceWaiting(StopAfter):
     def __call__(self):
-        return len(list(Path().glob("waiting-*"))) == 2
+        return len(list(Path().glob("waiting/*"))) == 2
 
 
 def test_a_preempted_command_gets_its_grace_period_and_its_own_checkpoint_folder(search):
     section = {"command": ["python", "-c", RESUMING, "{checkpoint_dir}", "{x}"], "grace_s": 60}
+    section |= {"shared_files": ["waiting/"]}
     _, rows = search({**section, "space": {"x": {"choice": [1, 2]}}}, StopOnceWaiting(0), times={"hard_deadline_s": 60})
     assert sorted((row["config.x"], row["value"]) for row in rows) == [(1, 1), (2, 2)]
 
@@ -201,12 +202,13 @@ def test_a_preempted_command_gets_its_grace_period_and_its_own_checkpoint_folder
 def test_a_command_on_a_draining_worker_saves_its_checkpoint_and_starts_again(search, tmp_path):
     class Drain:
         def observe(self, batch, actions):
-            for file in tmp_path.glob("waiting-*"):
+            for file in tmp_path.glob("waiting/*"):
                 worker = psutil.Process(int(file.read_text())).parents()[2]  # above the two reapers
                 worker.send_signal(DRAIN_SIGNAL)
                 file.unlink()
 
     section = {"command": ["python", "-c", RESUMING, "{checkpoint_dir}", "{x}"], "grace_s": 60, "workers": 1}
+    section |= {"shared_files": ["waiting/"]}
     outcome, (row,) = search({**section, "space": {"x": {"choice": [7]}}}, observers=[Drain()])
     assert (row["value"], outcome.faults.left) == (7, 1)
 

@@ -70,7 +70,6 @@ class CommandSettings(msgspec.Struct, frozen=True):
         ranks: Ranks on each node.
         launches: The program starts the ranks itself, so it runs once on each node.
         folder: The working directory. `prepare_node` sets it to the node's copy if the node lacks it.
-        run_folder: The run's folder, or after `prepare_node` the node's substitute for it.
         checkpoints: Path or URI of the checkpoint folder.
         tracking: MLflow's variables; empty if tracking is off.
         checkpoint_uri: The object store's folder, if `checkpoints` is a local copy of it.
@@ -79,6 +78,7 @@ class CommandSettings(msgspec.Struct, frozen=True):
         variables: A trial's own variables, or a command's credential and its parents' folders.
         is_elastic: Fewer than `nodes` may run. MASTER_ADDR is then unset, so that PyTorch fails instead of waiting.
         ray: Each node runs Ray instead, and `args` is the entry point of its job.
+        run_folder: The run's folder, or the node's substitute for it. Engines of 0.6.0 give none and take no files.
         returned: The engine's place for each of the node's folders whose files must be sent there.
         work, trial_files: For a trial, the root of its working copy, and the folder that gets what it writes there.
         shared_files: See `search.shared_files`.
@@ -94,7 +94,6 @@ class CommandSettings(msgspec.Struct, frozen=True):
     threads: int
     seed: int
     folder: str
-    run_folder: str
     checkpoints: str
     tracking: Mapping[str, str]
     checkpoint_uri: str = ""
@@ -106,6 +105,7 @@ class CommandSettings(msgspec.Struct, frozen=True):
     is_elastic: bool = False
     autosave: AutosaveSettings | None = None
     ray: RayJobSettings | None = None
+    run_folder: str = ""
     returned: Mapping[str, str] = {}
     work: str = ""
     trial_files: str = ""
@@ -124,9 +124,9 @@ def locate_autosaves(storage: str | None, files: RunFolder) -> str:
     return f"{path.rpartition('/')[0]}/{AUTOSAVE_PART}{mark}{options}"
 
 
-def prepare_node(settings: CommandSettings) -> CommandSettings:
+def prepare_node(settings: CommandSettings, run_folder: str = "") -> CommandSettings:
     """Enter the working directory and create the checkpoint folder. Find substitutes for missing folders."""
-    files, returned = enter_project(settings.folder, settings.run_folder)
+    files, returned = enter_project(settings.folder, settings.run_folder or run_folder)
     checkpoints = settings.checkpoints.removeprefix("file://")
     if "://" not in checkpoints:
         try:
@@ -145,7 +145,7 @@ def prepare_node(settings: CommandSettings) -> CommandSettings:
         folder=str(Path.cwd()),
         run_folder=str(files.path),
         checkpoints=checkpoints,
-        returned=returned,
+        returned=returned if settings.run_folder else {},
     )
     return set_tracking(settings, settings.tracking)
 

@@ -232,11 +232,12 @@ def _prepare_host(argument: str) -> tuple[WorkerSettings, ObjectiveSettings, int
     worker_json, objective_data, threads = json.loads(argument)
     worker, objective = WorkerSettings.from_json(worker_json), msgspec.convert(objective_data, ObjectiveSettings)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the engine handles Ctrl-C
+    run_folder = str(Path(objective.trials_folder).parent)
     if objective.command is not None:
         command = msgspec.structs.replace(objective.command, endpoint=worker.endpoint)
-        objective = replace(objective, command=prepare_node(command))
+        objective = replace(objective, command=prepare_node(command, run_folder))
     else:
-        files, returned = enter_project(objective.folder, str(Path(objective.trials_folder).parent))
+        files, returned = enter_project(objective.folder, run_folder)
         objective = replace(objective, folder=str(Path.cwd()), trials_folder=str(files.trials), returned=returned)
     add_import_paths(*objective.folders)
     return worker, objective, threads
