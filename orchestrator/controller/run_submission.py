@@ -30,7 +30,7 @@ from ripieno.orchestrator.runs.client.run_status import Status
 from ripieno.orchestrator.runs.preflight.resume_overrides import drop_changeable
 from ripieno.orchestrator.runs.replay.stored_run_reader import Resubmission
 from ripieno.orchestrator.runtime.environment.secrets import SECRETS_FILE_ENV
-from ripieno.orchestrator.runtime.user_code.import_path import list_code_folders, list_user_folders
+from ripieno.orchestrator.runtime.user_code.import_path import list_code_folders, list_script_folders, list_user_folders
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored, upgrade
 
 MAX_FILES_SHOWN = 3
@@ -107,7 +107,9 @@ def copy_submitted_code(folder: Path, entry: Entry, read: Callable[..., CodeCopy
         shutil.rmtree(code, ignore_errors=True)
         return
     try:
-        add_version(read(entry.cwd, entry.folder), code, code.parent.glob("*"))
+        add_version(
+            read(entry.cwd, entry.folder, *list_script_folders(entry.spec, entry.cwd)), code, code.parent.glob("*")
+        )
     except OSError as error:
         raise Refused(f"the code of run {entry.run} cannot be copied to {code}: {error}") from None
 

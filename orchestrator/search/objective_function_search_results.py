@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from shutil import rmtree
 
 from ripieno._shared.warning_kinds import Warn, WarningText
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
@@ -96,6 +97,8 @@ def write_objective_results(finished: FinishedRun) -> Results:
         except OSError as error:
             where = f"They are in trials/NUMBER/{FILES} in the run's folder"
             summary.append(Warn.DELAYED.row(f"the trials' files cannot be copied to the project: {error}. {where}"))
+    elif strategy.finished:
+        rmtree(finished.files.work, ignore_errors=True)
     return Results(
         children,
         tags,

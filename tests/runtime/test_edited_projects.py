@@ -197,7 +197,7 @@ def test_a_resume_by_hand_takes_a_fix_and_records_both_versions(tmp_path):
 
 @pytest.mark.parametrize("edit", ["Tanh", "Missing", "moved"])
 def test_a_requeued_run_keeps_its_code(edit, tmp_path):
-    spec = SPEC | UNTRACKED | {"state": str(tmp_path / "runs")}
+    spec = SPEC | UNTRACKED | {"state": str(tmp_path / "runs"), "train": {**TRAIN, "exchange": "central"}}
     expected = train("whole", spec)
     stop = StopAfter(8)
     train("cut", spec, observers=[stop], stop=stop)

@@ -134,6 +134,15 @@ def test_a_command_runs_although_its_files_were_deleted(name):
     assert (outcome.reason, read_outputs(Path.cwd())) == ("", expected)
 
 
+def test_a_script_outside_the_working_directory_is_kept_too(monkeypatch):
+    Path("twice.py").write_text("import os; open('starts.txt', 'a').write('old '); os.system(os.environ['E']); exit(3)")
+    monkeypatch.setenv("E", "sed -i s/old/new/ ../twice.py")
+    monkeypatch.chdir("data")
+    sys.path.pop(0)
+    run(["python", "../twice.py"], retries=1)
+    assert (Path("starts.txt").read_text(), "new" in Path("../twice.py").read_text()) == ("old old ", True)
+
+
 @pytest.mark.parametrize("name", ["script", "module", "shell script"])
 def test_edits_during_a_run_reach_no_later_import_child_or_line_of_the_shell(name, monkeypatch, tmp_path):
     expected = run_plainly(COMMANDS[name])

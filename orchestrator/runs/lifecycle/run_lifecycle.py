@@ -106,6 +106,7 @@ from ripieno.orchestrator.runtime.summary.model_hash_verification import hash_mo
 from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.user_code.callback_api import Callback
+from ripieno.orchestrator.runtime.user_code.import_path import list_script_folders
 from ripieno.orchestrator.runtime.user_code.kept_code import keep_new_code, keep_resumed_code, use_run_code
 from ripieno.orchestrator.runtime.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.runtime.workers.start_report import start_reporter
@@ -176,7 +177,7 @@ def start(
     with (
         clean_up_failed_start(files),
         closing(FileJournal(files.journal, files.run)) as journal,
-        keep_new_code(files),
+        keep_new_code(files, _list_script_folders(spec, str(Path.cwd()))),
     ):
         started = build_start_record(spec, files.run, parent, gpu)
         with (
@@ -232,7 +233,8 @@ def resume(
         if (outcome := get_done_outcome(last, files)) is not None:
             return complete_done_run(recorded, journal, outcome, stop or bool)
         is_trained = isinstance(last, Ended) and last.outcome == "done"  # new code would not fit its weights
-        use_code = use_run_code if is_trained else keep_resumed_code
+        scripts = _list_script_folders(recorded.spec, started.folder)
+        use_code = use_run_code if is_trained else partial(keep_resumed_code, others=scripts)
         with use_original_directory(started), use_code(files, started):
             spec = parse_stored(started.spec)
             spec = spec.resume_with(resources or spec.resources).model_copy(update={"state": str(files.state)})
@@ -248,6 +250,10 @@ def resume(
                     None,
                     RunHooks(open_pool, observers, stop or NeverStop(), fork_server, callbacks, report_release),
                 )
+
+
+def _list_script_folders(spec: Spec, cwd: str) -> list[str]:
+    return list_script_folders(spec.model_dump(include={"command": {"args"}, "search": {"command"}}), cwd)
 
 
 def _configure_torch(spec: Spec) -> None:

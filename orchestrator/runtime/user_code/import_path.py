@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 import sysconfig
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cache
 from itertools import takewhile
 from pathlib import Path
+from typing import Any
 from urllib.parse import unquote, urlsplit
 
 import ripieno
@@ -129,6 +131,16 @@ def list_code_folders(folders: Iterable[str]) -> list[str]:
     paths[1:] = [path for path in paths[1:] if os.access(path, os.R_OK) and not any(path.glob("*.dist-info"))]
     paths += [project for project in _iter_editable_projects() if not any(p.is_relative_to(project) for p in paths)]
     return [str(path) for path in dict.fromkeys(paths) if os.access(path, os.R_OK) and path != path.parent]
+
+
+def list_script_folders(spec: Mapping[str, Any], cwd: str) -> list[str]:
+    """Return the folders of the Python scripts outside the working directory that a spec's command names."""
+    command = spec.get("command") or (spec.get("search") or {}).get("command") or ()
+    words = command.get("args", ()) if isinstance(command, Mapping) else command
+    text = words if isinstance(words, str) else " ".join(map(str, words))
+    scripts = (Path(cwd, name).resolve() for name in re.findall(r"(?<!\S)[\w./+@~-]{1,1000}\.py\b", text))
+    outside = (script for script in scripts if not script.is_relative_to(Path(cwd).resolve()))
+    return [str(script.parent) for script in outside if os.access(script, os.R_OK) and is_user_path(str(script))]
 
 
 def _iter_editable_projects() -> Iterator[Path]:

@@ -76,15 +76,15 @@ def adopt_earlier_code(files: RunFolder, started: Started) -> None:
     adopt_run_code(files, started)
 
 
-def keep_new_code(files: RunFolder) -> AbstractContextManager[None]:
-    """Store the code of a new run in its folder, and use that copy."""
-    version = store_version(_copy_project(), files)
+def keep_new_code(files: RunFolder, others: Sequence[str] = ()) -> AbstractContextManager[None]:
+    """Store the code of a new run in its folder, with that of the folders `others`, and use that copy."""
+    version = store_version(_copy_project(others), files)
     if script := getattr(sys.modules.get("__main__"), "__file__", None):
         files.script.write_bytes(os.fsencode(Path(script).resolve()))
     return use_copy(version)
 
 
-def keep_resumed_code(files: RunFolder, started: Started) -> AbstractContextManager[None]:
+def keep_resumed_code(files: RunFolder, started: Started, others: Sequence[str] = ()) -> AbstractContextManager[None]:
     """Choose the code of a resumed run, and store it if it is a new version.
 
     A repeated start, as after Slurm's requeue, keeps the run's code. A controller's start has the submitted copy. Only
@@ -93,7 +93,7 @@ def keep_resumed_code(files: RunFolder, started: Started) -> AbstractContextMana
     A folder that has been deleted is taken from the previous version. Raises CodeDamaged.
     """
     previous = find_latest_version(files.code)
-    folders = [started.folder, *started.paths]
+    folders = [started.folder, *started.paths, *others]
     has_moved = _has_moved(started)
     is_repeated = previous is not None and _present.get() is not None
     if is_repeated and has_moved:
@@ -196,8 +196,8 @@ def _use_scratch_copy(copy: CodeCopy, paths: Sequence[str] = ()) -> Iterator[Non
         yield
 
 
-def _copy_project() -> CodeCopy:
-    return _complete_active_copy([str(Path.cwd()), *list_user_folders()])
+def _copy_project(others: Sequence[str] = ()) -> CodeCopy:
+    return _complete_active_copy([str(Path.cwd()), *list_user_folders(), *others])
 
 
 def _complete_active_copy(folders: Iterable[str]) -> CodeCopy:

@@ -155,12 +155,15 @@ def enter_project(folder: str, run_folder: str) -> tuple[RunFolder, dict[str, st
 
     A node may have a folder of its own at the project's path. That shows if the run's folder is missing within it.
     """
-    has_project, has_run = Path(folder).is_dir(), Path(run_folder).is_dir()
-    if has_project:  # otherwise the launcher has entered a copy
+    try:
+        sees_run = Path(run_folder).is_dir()
+    except PermissionError:  # Ray runs as another user
+        sees_run = True
+    if has_project := Path(folder).is_dir():  # otherwise the launcher has entered a copy
         os.chdir(folder)
-    is_shared = has_project and (has_run or not Path(run_folder).is_relative_to(folder))
+    is_shared = has_project and (sees_run or not Path(run_folder).is_relative_to(folder))
     returned = {} if is_shared else {str(Path.cwd()): PROJECT}
-    if has_run:
+    if os.access(run_folder or ".", os.W_OK):
         return RunFolder(Path(run_folder)), returned
     files = RunFolder(_make_local_folder())
     return files, returned | {str(files.trials): TRIALS}

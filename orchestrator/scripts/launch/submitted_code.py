@@ -23,7 +23,7 @@ from ripieno.orchestrator.engine.storage.uris import redact_source
 from ripieno.orchestrator.scripts.launch.placeholders import SHELLS, find_script
 
 PYTHON = r"python[\d.]*|torchrun|accelerate|deepspeed"
-PYTHON_SCRIPT = re.compile(rf"\b(?:{PYTHON})\b[^;&|\n]*?\.py\b")
+PYTHON_SCRIPT = re.compile(rf"\b(?:{PYTHON})\b(?:(?! -m (?!torch|accelerate))[^;&|\n])*?\.py\b")
 DROPS_HOOKS = re.compile(
     r"PYTHONPATH=(?!\S*\$\{?PYTHONPATH)|unset .*PYTHONPATH|\benv +-|\bpython[\d.]* +(-\w+ +)*-[a-zA-Z]*[IES]"
     r"|\b(docker|podman|singularity|apptainer|ssh|sudo|make)\s"
