@@ -302,8 +302,7 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
     )
     harmless_state: bool = Field(
         default=False,
-        description="declare that neither another trial nor your script reads what a function's trial changes in "
-        "global variables, closures or attributes. Such changes are then neither kept nor refused",
+        description="neither keep nor refuse a trial's changes to globals, closures and attributes that nothing reads",
     )
     shared_files: list[str] = Field(
         default=[],
