@@ -38,7 +38,7 @@ def record(tmp_path, monkeypatch):
         monkeypatch.syspath_prepend(tmp_path / "project")
         Path("fit.py").write_text(script)
         spec, files = check_statically({"command": {"args": args}, **top}), RunFolder(tmp_path / "runs/first")
-        with keep_new_code(files, runs_in_place=True):
+        with keep_new_code(files):
             started = build_start_record(spec, "first", "", "")
         write_record(find_latest_version(files.code), files, started, uploaded)
         if is_old:
