@@ -155,9 +155,9 @@ def test_all_parameters_and_buffers_outlast_a_stop_and_a_kill(tmp_path, loop, ki
 
 @pytest.mark.soak
 def test_a_large_buffer_that_peft_omits_and_that_differs_between_starts_is_named(tmp_path):
-    table = "net.base_model.register_buffer('table', torch.full((5_000_000,), float(os.environ['MASTER_PORT'])))\n"
+    table = "net.batch_norm.register_buffer('table', torch.full((5_000_000,), float(os.environ['MASTER_PORT'])))\n"
     text = START.format(loop="trainer", kind="lora", wrapper="ddp") + table + dedent(LOOPS["trainer"]) + END
-    with pytest.raises(AssertionError, match=r"LoopError: .*`base_model\.table`"):
+    with pytest.raises(AssertionError, match=r"LoopError: .*batch_norm\.table`"):
         run_script(tmp_path, text, (STOP,), 2)
 
 
