@@ -19,24 +19,8 @@ SOURCE_FOLDERS = ("cluster", "orchestrator", "ripieno", "trainers")
 MECHANISM = "ripieno/_shared/warning_kinds.py"
 
 DOUBTS = {
-    # code, data or a sampler that changes between a run's start and its resume
-    "orchestrator/engine/storage/code_copies.py": 1,
-    "orchestrator/runs/lifecycle/restore_from_journal.py": 3,
-    "orchestrator/runtime/user_code/kept_code.py": 1,
-    "orchestrator/runtime/user_code/working_directory.py": 1,
-    # state and files that trials share, and outputs that stay on a node
-    "orchestrator/scripts/launch/environment.py": 1,
-    "orchestrator/search/federated/table_notes.py": 1,
-    "orchestrator/search/objective_function_search_results.py": 3,
-    "orchestrator/search/trials/command_process.py": 1,
-    # a script whose ranks are skipped or replaced
-    "orchestrator/scripts/frameworks/accelerate_accelerator.py": 1,
-    "orchestrator/scripts/ranks/replica_comparison.py": 2,
-    "orchestrator/scripts/ranks/tensor_collectives.py": 2,
-    "orchestrator/scripts/replica/loop_replica.py": 1,
-    "orchestrator/scripts/replica/shared_epochs.py": 2,
-    # a site that accepts any spec
-    "orchestrator/federate/sites/site_process.py": 1,
+    "orchestrator/engine/storage/code_copies.py": 1,  # more code than a run copies
+    "orchestrator/federate/sites/site_process.py": 1,  # a site that accepts any spec
 }
 """The number of warnings in a file that fit no kind. Each awaits a fix or an error, so this may only shrink."""
 

@@ -11,7 +11,6 @@ from stat import S_ISREG
 from typing import Any
 
 from ripieno._shared.run_logging.script_startup.ripieno_audit_hook import add_file_listener
-from ripieno._shared.run_logging.script_startup.ripieno_import_hook import call_after_import
 from ripieno._shared.run_logging.script_startup.ripieno_script_writes import WriteGuard
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.runtime.user_code.private_working_copy import WorkingCopy
@@ -48,7 +47,7 @@ def guard_writes(arguments: Mapping[str, Any] | None) -> WriteGuard | None:
     if arguments is not None and _guard is None:
         _guard = WriteGuard(**arguments)
         add_file_listener(_guard.audit)
-        call_after_import("torch", _guard.wrap_torch_save)
+        _guard.wrap_torch_save()
     elif arguments is not None and _guard is not None:
         _guard.trial = str(arguments["trial"])
     return _guard

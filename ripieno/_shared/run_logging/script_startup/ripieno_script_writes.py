@@ -31,6 +31,7 @@ class _WriteListener:
 
     def __init__(self, folder: str, ignored: Sequence[str]) -> None:
         self._folder = folder + os.sep
+        self._wraps_torch = False
         self._ignored = (*SYSTEM_FOLDERS, *(path.rstrip(os.sep) + os.sep for path in ignored))
 
     def record(self, target: Any) -> None:
@@ -38,10 +39,11 @@ class _WriteListener:
         raise NotImplementedError
 
     def wrap_torch_save(self) -> None:
-        """Record the files of `torch.save`, which Python does not open."""
-        torch: Any = sys.modules["torch"]
-        if (original := getattr(torch, "save", None)) is None:
+        """Record the files of `torch.save`, which Python does not open. Do nothing before its import, or again."""
+        torch: Any = sys.modules.get("torch")
+        if self._wraps_torch or torch is None or (original := vars(torch).get("save")) is None:
             return
+        self._wraps_torch = True
 
         @wraps(original)
         def save(obj: Any, f: Any, *arguments: Any, **keywords: Any) -> Any:
@@ -98,6 +100,7 @@ class WriteGuard(_WriteListener):
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Check what Python opens or renames; a listener for `add_file_listener`. Trials may append to one file."""
+        self.wrap_torch_save()  # the import of torch opens further files after it has defined that function
         if event == "open" and arguments[2] & os.O_TRUNC:
             self.record(arguments[0])
         elif event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):

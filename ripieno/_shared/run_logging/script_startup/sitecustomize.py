@@ -16,9 +16,7 @@ def _start() -> None:
     for name, arguments in json.loads(os.environ.get("RIPIENO_SCRIPT_HOOKS", "{}")).items():
         module = import_module(f"ripieno_script_{name}")
         if name == "writes":
-            recorder = module.WriteGuard(**arguments)
-            import_module("ripieno_audit_hook").add_file_listener(recorder.audit)
-            call_after_import("torch", recorder.wrap_torch_save)
+            import_module("ripieno_audit_hook").add_file_listener(module.WriteGuard(**arguments).audit)
         elif name in ("stacks", "code"):
             module.install(**arguments)
         else:
