@@ -13,8 +13,8 @@ from torch.utils.data import Subset
 
 from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
-from ripieno.trainers.data.arrow.dataset import CACHE, ArrowData
-from ripieno.trainers.data.arrow.memory_mapped_file import map_data_file
+from ripieno.trainers.data.arrow.dataset import ArrowData
+from ripieno.trainers.data.arrow.memory_mapped_file import CACHE, map_data_file
 from ripieno.trainers.data.dataset_interface import conform_dataset
 from ripieno.trainers.data.raw_text_check import are_texts_unchanged
 from ripieno.trainers.errors import DataInvalid

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import pickle
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -204,6 +205,26 @@ def test_processes_share_the_pages_of_a_file(pixels: Path, tmp_path: Path) -> No
 
 def convert(source: Path, cache: Path) -> Path:
     return convert_cached(source, cache, "({}, [], 'utf-8-sig')", lambda: read_batches(DataFile(source)))
+
+
+def test_only_the_owner_can_read_a_converted_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    source, default, chosen = tmp_path / "x.csv", tmp_path / ".cache/ripieno/arrow", tmp_path / "chosen"
+    source.write_text("a,b\n1,2\n")
+    before = os.umask(0o022)
+    try:
+        chosen.mkdir()
+        ArrowData(source), ArrowData(source, cache=chosen)
+    finally:
+        os.umask(before)
+    files = [*default.iterdir(), *chosen.iterdir()]
+    assert {path.stat().st_mode & 0o777 for path in files} == {0o600}
+    assert [path.stat().st_mode & 0o777 for path in (default, default.parent, chosen)] == [0o700, 0o700, 0o755]
+
+    (copy,) = default.glob("*.arrow")
+    copy.chmod(0o644), default.chmod(0o755)  # as 0.6.0 left them
+    ArrowData(source)
+    assert [path.stat().st_mode & 0o777 for path in (copy, default)] == [0o600, 0o700]
 
 
 def test_workers_that_start_together_convert_once_and_a_changed_file_again(tmp_path: Path) -> None:

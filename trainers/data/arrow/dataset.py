@@ -23,13 +23,11 @@ from ripieno.trainers.data.arrow.column_readers import (
     require_pillow,
 )
 from ripieno.trainers.data.arrow.column_selection import Nulls, Selection
-from ripieno.trainers.data.arrow.memory_mapped_file import MappedFile, map_data_file
+from ripieno.trainers.data.arrow.memory_mapped_file import CACHE, MappedFile, map_data_file
 from ripieno.trainers.errors import DataInvalid, LabelsMissing, suggest_name
 from ripieno.trainers.tabular_files.column_types import list_data_columns
 from ripieno.trainers.tabular_files.json_column import JSON
 from ripieno.trainers.tabular_files.path_resolution import ENCODING, Paths, resolve_data_files
-
-CACHE = Path("~/.cache/ripieno/arrow")
 
 
 class ArrowData(Dataset[Any]):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import fcntl
+import os
 from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -21,6 +23,8 @@ from ripieno.trainers.tabular_files.data_file_reader import (
     translate_arrow_errors,
 )
 from ripieno.trainers.tabular_files.path_resolution import DataFile
+
+CACHE = Path("~/.cache/ripieno/arrow")
 
 READER_VERSION = 7
 """Increase this when a reader returns something else for the same file, to invalidate the cache."""
@@ -105,7 +109,7 @@ def convert_cached(file: Path, cache: Path, recipe: str, read: Callable[[], tupl
 
     The cache key is `recipe`, which must describe `read`, and the file's path, inode, size and modification time. A
     changed file is converted again and the old copy is deleted. Concurrent processes wait for the one that converts.
-    The result is renamed into place, so a killed conversion leaves no partial entry.
+    The result is renamed into place, so a killed conversion leaves no partial entry. Only its owner can read it.
 
     Raises:
         DataInvalid: `cache` cannot be written.
@@ -116,22 +120,43 @@ def convert_cached(file: Path, cache: Path, recipe: str, read: Callable[[], tupl
         raise DataInvalid("cache", why)
     target = cache / f"{name}-{_hash(f'{READER_VERSION} {status.st_ino} {status.st_size} {status.st_mtime_ns}')}.arrow"
     try:
-        cache.mkdir(parents=True, exist_ok=True)
-        with (cache / f"{name}.lock").open("w") as lock:
+        _make_private_folder(cache)
+        with open(cache / f"{name}.lock", "w", opener=_open_private) as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)  # the OS releases the lock if this process dies
             if not target.exists():
                 unfinished, (schema, batches) = cache / f"{name}.unfinished", read()
+                unfinished.unlink(missing_ok=True)
+                unfinished.touch(0o600)
                 with pa.OSFile(str(unfinished), "wb") as sink, pa.ipc.new_stream(sink, schema) as writer:
                     for batch in batches:
                         writer.write_batch(batch)
                 for old in cache.glob(f"{name}-*.arrow"):
                     old.unlink()
                 unfinished.rename(target)
+            _close_to_others(target)
     except OSError as error:
         raise DataInvalid(
             str(file), f"cannot be converted into {cache} ({error.strerror or error}); give another folder as `cache`"
         ) from error
     return target
+
+
+def _make_private_folder(cache: Path) -> None:
+    """Create the missing folders with mode 700. An existing folder that the user has chosen keeps its mode."""
+    for folder in reversed([folder for folder in (cache, *cache.parents) if not folder.exists()]):
+        folder.mkdir(0o700, exist_ok=True)
+    if cache.parts[-3:] == CACHE.parts[-3:]:
+        _close_to_others(cache)
+
+
+def _open_private(path: str, flags: int) -> int:
+    return os.open(path, flags, 0o600)
+
+
+def _close_to_others(path: Path) -> None:
+    if (mode := path.stat().st_mode) & 0o077:
+        with suppress(OSError):  # it is another user's, or the file system has no modes
+            path.chmod(mode & 0o700)
 
 
 def _hash(text: str) -> str:

@@ -12,8 +12,7 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 from ripieno.trainers.data.arrow.column_readers import Array
-from ripieno.trainers.data.arrow.dataset import CACHE
-from ripieno.trainers.data.arrow.memory_mapped_file import map_data_file
+from ripieno.trainers.data.arrow.memory_mapped_file import CACHE, map_data_file
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.tabular_files.column_types import get_column, select_schema
 from ripieno.trainers.tabular_files.path_resolution import ENCODING, Paths, resolve_data_files
