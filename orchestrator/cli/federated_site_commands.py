@@ -44,10 +44,11 @@ def join(
     ],
     spec: Annotated[
         Path | None,
-        typer.Option(
-            "--spec", metavar="FILE", help="Accept only this spec. Without it, the server chooses all settings."
-        ),
+        typer.Option("--spec", metavar="FILE", help="Accept only this spec. Required without --trust-server."),
     ] = None,
+    trust_server: Annotated[
+        bool, typer.Option("--trust-server", help="Accept any spec, even one that reveals records.")
+    ] = False,
     epsilon: Annotated[
         float | None,
         typer.Option("--epsilon", help="This site's privacy budget over all runs, if lower than the spec's."),
@@ -87,7 +88,20 @@ def join(
     log_to_stderr("info")
     signal.signal(signal.SIGTERM, end_command)
     config = SiteConfig(
-        address, certificates, data, task, (cwd,), device, patience, once, processes, spec, state, epsilon, new_budget
+        address,
+        certificates,
+        data,
+        task,
+        (cwd,),
+        device,
+        patience,
+        once,
+        processes,
+        spec,
+        state,
+        epsilon,
+        new_budget,
+        trust_server,
     )
     try:
         take_part(config, _print_line, check_statically)

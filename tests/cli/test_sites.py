@@ -54,7 +54,11 @@ def test_a_site_that_cannot_join_prints_the_reason_and_exits_with_code_2(tmp_pat
     code, _, err = ripieno(*arguments, str(folder / "server"))
     assert code == 2
     assert ("server/cert.pem" in err, "site certificate" in err) == (True, True)
-    code, _, err = ripieno(*arguments, str(folder / "site-north"), "--patience", "0.1")
+    arguments += [str(folder / "site-north"), "--patience", "0.1"]
+    for options in ((), ("--task", "a:B"), ("--trust-server", "--spec", "run.yaml")):
+        code, _, err = ripieno(*arguments, *options)
+        assert (code, "--spec" in err, "--trust-server" in err) == (2, True, True), err
+    code, _, err = ripieno(*arguments, "--trust-server")
     assert code == 1
     assert ("localhost:1" in err, "0.1 s" in err) == (True, True)
 

@@ -130,7 +130,9 @@ class SiteThread:
 
 def site(served: SitePool, certificates: Path, data: Path, name: str = "north", **options: Any) -> SiteConfig:
     options = {"once": True, "state": certificates.with_name("records"), **options}
-    return SiteConfig(served.pool.sites_at, certificates / f"site-{name}", data, **options)
+    return SiteConfig(
+        served.pool.sites_at, certificates / f"site-{name}", data, trust_server="spec" not in options, **options
+    )
 
 
 def test_a_site_does_the_runs_work_on_its_own_data_and_leaves_when_it_is_over(
@@ -142,8 +144,8 @@ def test_a_site_does_the_runs_work_on_its_own_data_and_leaves_when_it_is_over(
         assert (result.failure, result.metrics["samples"]) == (None, 40.0)
     served.pool.close()
     assert joining.end() is None
-    warning, _, first, _, settings, *rounds, last = joining.messages
-    assert "--spec" in warning
+    trust, _, first, _, settings, *rounds, last = joining.messages
+    assert "trusting" in trust
     assert "batch_size=10" in settings
     assert first == f"joined run r-test at {served.pool.sites_at} as north: {OWN}, data {data}"
     assert [line.partition(" in ")[0] for line in rounds] == ["round 1: local_update done"] * 2
@@ -237,7 +239,7 @@ def test_known_errors_are_reported_before_connecting(
 ) -> None:
     given = {"address": f"{HOST}:1", "certificates": certificates / "site-north", "data": data, **changed}
     with pytest.raises(CannotJoin, match=reason):
-        join(SiteConfig(**given), print, check_statically)
+        join(SiteConfig(**given, trust_server=True), print, check_statically)
 
 
 def test_an_unlisted_site_gets_the_reason_for_its_rejection(served: SitePool, certificates: Path, data: Path) -> None:
@@ -263,7 +265,11 @@ def test_a_site_gives_up_on_an_unreachable_server(certificates: Path, data: Path
     with socket.create_server((HOST, 0)) as free:
         address = f"{HOST}:{free.getsockname()[1]}"
     with pytest.raises(ServerUnreachable, match=r"0.3 s: .*--serve"):
-        join(SiteConfig(address, certificates / "site-north", data, patience_s=0.3), print, check_statically)
+        join(
+            SiteConfig(address, certificates / "site-north", data, patience_s=0.3, trust_server=True),
+            print,
+            check_statically,
+        )
 
 
 def test_a_certificate_that_expires_during_a_run_is_reported(
@@ -271,7 +277,9 @@ def test_a_certificate_that_expires_during_a_run_is_reported(
 ) -> None:
     proxy = Proxy(served.pool.sites_at)
     with closing(proxy):
-        joining = SiteThread(SiteConfig(proxy.address, certificates / "site-north", data, patience_s=1.0))
+        joining = SiteThread(
+            SiteConfig(proxy.address, certificates / "site-north", data, patience_s=1.0, trust_server=True)
+        )
         served.update(1)
         proxy.cut()
         (certificates / "site-north").rename(tmp_path / "former")
@@ -284,7 +292,7 @@ def test_a_certificate_that_expires_during_a_run_is_reported(
 def test_a_site_evaluates_its_own_split_and_returns_only_numbers(
     served: SitePool, certificates: Path, data: Path
 ) -> None:
-    site = SiteThread(SiteConfig(served.pool.sites_at, certificates / "site-north", data, once=True))
+    site = SiteThread(SiteConfig(served.pool.sites_at, certificates / "site-north", data, once=True, trust_server=True))
     served.history.until(lambda: "north" in served.history.free)
     params = {"client": "north", "simulated": None, "split": "train", "model": {}}
     work = Work(1, 1, "evaluate_client", {"weights": Ref("0.weights")}, params, Place("north"))

@@ -20,7 +20,6 @@ MECHANISM = "ripieno/_shared/warning_kinds.py"
 
 DOUBTS = {
     "orchestrator/engine/storage/code_copies.py": 1,  # more code than a run copies
-    "orchestrator/federate/sites/site_process.py": 1,  # a site that accepts any spec
 }
 """The number of warnings in a file that fit no kind. Each awaits a fix or an error, so this may only shrink."""
 

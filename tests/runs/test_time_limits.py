@@ -166,7 +166,7 @@ def test_a_site_gives_up_on_an_absent_server_each_time(monkeypatch, tmp_path):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{closed.getsockname()[1]}"
-        site = site_process.SiteConfig(address, tmp_path / "site-north", tmp_path)
+        site = site_process.SiteConfig(address, tmp_path / "site-north", tmp_path, trust_server=True)
         for _ in TURNS:
             check_gives_up(
                 clock,

@@ -113,7 +113,7 @@ class BlockingSites:
         folder = self.certificates / f"site-{site}"
         where = ("--data", str(self.data(site)), "--certificates", str(folder))
         where += ("--state", str(self.folder / "records" / site))
-        where += () if site == "west" else ("--spec", str(self.spec))
+        where += ("--trust-server",) if site == "west" else ("--spec", str(self.spec))
         return self._start_command("site", "join", address or self.address, *where, "--once")
 
     def answered(self, output: str) -> list[str]:

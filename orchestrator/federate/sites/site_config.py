@@ -27,10 +27,11 @@ class SiteConfig:
         patience_s: Time to keep retrying an unreachable server.
         once: Exit after one run.
         processes: Number of processes over which the model is sharded, >= 1.
-        spec: The only spec to accept; None lets the server choose the settings.
+        spec: The only spec to accept; None needs `trust_server`.
         state: The folder of the budget and the logs; None for the user's default.
         epsilon: The owner's privacy budget over all runs, if it is lower than the spec's.
         new_budget: Start a privacy budget, if none is counted yet.
+        trust_server: Let the server choose all settings, in place of `spec`.
     """
 
     address: str
@@ -46,6 +47,7 @@ class SiteConfig:
     state: Path | None = None
     epsilon: float | None = None
     new_budget: bool = False
+    trust_server: bool = False
 
 
 def check_config(site: SiteConfig) -> tuple[Identity, Address]:
@@ -64,6 +66,14 @@ def check_config(site: SiteConfig) -> tuple[Identity, Address]:
         identity = load_site(site.certificates)
     except CertificateInvalid as error:
         reasons.append(str(error))
+    if site.spec is None and not site.trust_server:
+        reasons.append(
+            "--spec is missing: pass the run's spec as --spec FILE, once you have read it. Otherwise the server "
+            "chooses all settings, with which it can recover this site's records and have it call any module. "
+            "To allow that, pass --trust-server"
+        )
+    if site.spec is not None and site.trust_server:
+        reasons.append(f"--trust-server accepts any spec, but --spec only {site.spec}; remove one of them")
     if site.task and not all(site.task.partition(":")):
         reasons.append(f"--task {site.task}: write it as package.module:Class")
     if site.epsilon is not None and not site.epsilon > 0:

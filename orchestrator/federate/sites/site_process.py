@@ -49,7 +49,8 @@ def join(site: SiteConfig, report: Callable[[str], None], check_spec: CheckSpec)
     Returns after one run if `site.once` is set, and otherwise when no new run appears in time.
 
     Raises:
-        CannotJoin: The certificate, data, address, task or state folder is invalid, or the site refuses the run.
+        CannotJoin: The certificate, data, address, task or state folder is invalid; the site has neither a spec nor
+            `trust_server`; or it refuses the run.
         SpecInvalid: The accepted spec is invalid.
         SiteRejected: The server rejected the site.
         ServerUnreachable: The server is unreachable at the start or during a run.
@@ -60,7 +61,7 @@ def join(site: SiteConfig, report: Callable[[str], None], check_spec: CheckSpec)
 
     identity, address = check_config(site)
     spec = load_accepted_spec(site, identity.name, check_spec)
-    notify(f"accepting only the spec {site.spec}" if spec else _warn_of_open_settings(site))
+    notify(f"accepting only the spec {site.spec}" if spec else "trusting the server with all settings")
     records = open_records(site, identity.name, spec, notify)
     values = Path("/dev/shm") if Path("/dev/shm").is_dir() else Path(gettempdir())
     credentials = make_site_credentials(address, identity, values / f"{SHARED_PREFIX}site")
@@ -89,15 +90,6 @@ def join(site: SiteConfig, report: Callable[[str], None], check_spec: CheckSpec)
         released = True
         notify(f"{session.ended}; waiting up to {site.patience_s:g} s for the run to resume or for a new run to start")
         time.sleep(PAUSE_S)
-
-
-def _warn_of_open_settings(site: SiteConfig) -> str:
-    task = "" if site.task else "the task, "
-    return (
-        f"warning: without --spec, the server chooses {task}the model's arguments, the batch size, the privacy "
-        "settings and whether updates are masked. It can thereby recover records, and have this site import and call "
-        "any module. Pass --spec FILE to accept only one spec"
-    )
 
 
 def _serve_session(

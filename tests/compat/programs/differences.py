@@ -80,6 +80,11 @@ CORRECTIONS = (
         "so they would overrate the model",
         "A model was scored or ranked on samples that it had been trained on.",
     ),
+    Difference(
+        "test_sites.py::test_a_site_that_cannot_join",
+        "assert 2 == 1|--trust-server",
+        "A site that joined without an accepted spec let the server recover its records.",
+    ),
 )
 """Each with the wrong result that it corrects."""
 
