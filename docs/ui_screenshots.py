@@ -13,7 +13,7 @@ from PIL import Image
 from playwright.sync_api import Page
 
 from ripieno.orchestrator.runs.html_report import write_report
-from tests.support.browser import open_window, start_browser, wait_for_charts
+from tests.support.browser import open_ui_page, open_window, start_browser, wait_for_charts
 from tests.support.team_cluster import start_team, start_ui
 
 WIDTH, REPORT_WIDTH = 1320, 1100
@@ -38,7 +38,7 @@ def save_screenshot(page: Page, name: str, last: str, width: int) -> None:
 def take_screenshots(url: str) -> None:
     with start_browser() as browser, open_window(browser, WIDTH) as page:
         for name, (path, last) in SHOTS.items():
-            page.goto(url + path)
+            open_ui_page(page, url, path)
             if page.locator("#drawn").count():
                 wait_for_charts(page)
             save_screenshot(page, name, last, WIDTH)

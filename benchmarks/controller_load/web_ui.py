@@ -36,7 +36,7 @@ from ripieno.orchestrator.runtime.summary.run_outcome_file import save_outcome
 from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.search.trials.search_trial_worker import make_debug_executor
 from ripieno.orchestrator.spec import Spec
-from tests.support.browser import CHROMIUM, LAST_CHART, open_window, start_browser
+from tests.support.browser import CHROMIUM, LAST_CHART, open_ui_page, open_window, start_browser
 
 AWAIT_ELEMENT = """selector => new Promise((found, fail) => {
     setInterval(() => document.querySelector(selector) && found(), 10);
@@ -84,7 +84,7 @@ def _visit(browser: Browser, state: Path, path: str) -> dict[str, float]:
         def open_page() -> float:
             page.goto("about:blank")
             began_s = time.monotonic()
-            page.goto(url + path)
+            open_ui_page(page, url, path)
             page.evaluate(AWAIT_ELEMENT, "#runs tr:nth-child(50)" if path == "/" else LAST_CHART)
             return time.monotonic() - began_s
 

@@ -369,6 +369,7 @@ def ui(
         Path | None,
         typer.Option(metavar="FILE", help="PEM file with the HTTPS certificate and key.", exists=True, dir_okay=False),
     ] = None,
+    behind_proxy: Annotated[bool, typer.Option("--behind-proxy", help="Declare that a proxy adds HTTPS.")] = False,
     state: State = RUNS,
 ) -> None:
     """Serve a web UI to monitor runs and manage the queue."""
@@ -381,4 +382,5 @@ def ui(
         open_source(state),
         certificate,
         lambda url: print(f"serving {runs} at {url}", flush=True),
+        behind_proxy,
     )

@@ -27,6 +27,7 @@ from typer.testing import CliRunner
 from ripieno.orchestrator.cli.app import app
 from ripieno.orchestrator.controller.prometheus_metrics import REGISTRY
 from ripieno.orchestrator.runs.web_ui.run_data_cache import Source
+from ripieno.orchestrator.runs.web_ui.security import Authenticator
 from ripieno.orchestrator.runs.web_ui.server import create_app
 from ripieno.orchestrator.spec import json_schema
 from ripieno.protos import controller_pb2, ripieno_pb2
@@ -145,7 +146,7 @@ def list_rpcs() -> Iterator[str]:
 
 def list_served() -> Iterator[str]:
     """Yield the routes of the web UI and the controller's Prometheus metrics."""
-    for route in create_app(Source(Path("runs"), str)).routes:
+    for route in create_app(Source(Path("runs"), str), Authenticator(Path("runs"))).routes:
         yield from (f"{method} {route.path}" for method in route.methods)
     names = (family.name for family in REGISTRY.collect())
     yield from (f"prometheus {name}" for name in names if name.startswith("ripieno"))

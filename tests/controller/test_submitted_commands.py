@@ -12,7 +12,6 @@ from pathlib import Path
 
 import psutil
 import pytest
-from starlette.testclient import TestClient
 
 import ripieno
 from ripieno._shared.code_importer import SourceFiles
@@ -23,12 +22,13 @@ from ripieno.orchestrator.engine.storage.code_copies import list_versions, read_
 from ripieno.orchestrator.runs.client.controller_client import Client
 from ripieno.orchestrator.runs.html_report.report import write_report
 from ripieno.orchestrator.runs.replay.run_archive import open_bundle, write_bundle
-from ripieno.orchestrator.runs.web_ui.server import Source, create_app
+from ripieno.orchestrator.runs.web_ui.server import Source
 from tests.support import edited_project
 from tests.support.edited_project import project  # noqa: F401
 from tests.support.forked_command import Command, start_command
 from tests.support.remote_worker import wait_until
 from tests.support.user_projects import read_files, write_files
+from tests.support.web_ui_client import open_as_owner
 
 pytestmark = pytest.mark.e2e
 
@@ -227,7 +227,7 @@ def test_submit_exits_with_the_code_of_its_command_and_hides_its_secrets_everywh
     write_bundle(state / "secretive", tmp_path / "bundle.tar.gz")
     open_bundle(tmp_path / "bundle.tar.gz", tmp_path / "bundle")
     write_report("report", {state / "secretive": ""}, tmp_path / "report.html", compared=False)
-    with TestClient(create_app(Source(state, str)), base_url="http://127.0.0.1") as browser:
+    with open_as_owner(Source(state, str)) as browser:
         pages = browser.get("/").text + browser.get("/runs/secretive").text
     hook = Webhook(url="http://127.0.0.1:1", all_runs=True)
     notifications = build_notifications(Queue(state).get("secretive"), {"chat": hook})

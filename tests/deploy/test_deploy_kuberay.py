@@ -118,7 +118,7 @@ def render_chart(values):
 
 
 def test_the_charts_pods_train_and_track_a_submitted_run():
-    named, services = render_chart("ui.enabled=true,ray.workers=1")
+    named, services = render_chart("ui.enabled=true,ui.behindProxy=true,ray.workers=1")
     deployments = [named["Deployment", "ours-controller"], named["Deployment", "ours-mlflow"]]
     with Hosts(5) as hosts:
         controller = start_deployment(hosts, hosts[2], deployments[0], services)

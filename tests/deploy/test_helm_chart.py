@@ -136,6 +136,16 @@ def test_ray_jobs_reach_the_controller_only_if_they_are_turned_on() -> None:
     assert "ray-jobs" not in str(rendered({}))
 
 
+def test_the_web_ui_leaves_its_pod_only_through_a_proxy() -> None:
+    for values, host in (
+        (LARGE, "0.0.0.0"),
+        ({"ui": {"enabled": True, "behindProxy": True}}, "0.0.0.0"),
+        ({"ui": {"enabled": True}}, "127.0.0.1"),
+    ):
+        command = find_pods(values)["controller"]["containers"][1]["command"]
+        assert command[:5] == ["ripieno", "ui", "--listen", f"{host}:7302", "--behind-proxy"]
+
+
 def test_an_external_ray_cluster_is_used_and_none_is_created() -> None:
     documents = rendered(EXTERNAL_RAY)
     assert "RayCluster" not in {document["kind"] for document in documents}

@@ -24,7 +24,7 @@ from tests.support.remote_worker import wait_until
 
 pytest.importorskip("playwright.sync_api", reason="pip install playwright")
 
-from tests.support.browser import CHROMIUM, open_window, start_browser
+from tests.support.browser import CHROMIUM, open_ui_page, open_window, start_browser
 from tests.support.team_cluster import start_ui
 
 PATIENCE_S = 240.0
@@ -98,7 +98,7 @@ def test_a_run_is_cancelled_by_keyboard_after_a_controller_outage(tmp_path: Path
         )
 
     comes()
-    window.goto(f"{url}/runs/waits")
+    open_ui_page(window, url, "/runs/waits")
     window.wait_for_selector("text=others are first")
     stack.close()
     window.wait_for_selector("text=controller is unreachable")

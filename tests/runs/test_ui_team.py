@@ -8,7 +8,7 @@ import pytest
 
 pytest.importorskip("playwright.sync_api", reason="pip install playwright")
 
-from tests.support.browser import CHROMIUM, open_window, start_browser, wait_for_charts
+from tests.support.browser import CHROMIUM, open_ui_page, open_window, start_browser, wait_for_charts
 from tests.support.forked_command import start_command
 from tests.support.team_cluster import start_team, start_ui
 
@@ -234,7 +234,7 @@ def test_every_page_fits_a_phone_and_keeps_html_as_text(page, url):
     page.set_viewport_size({"width": 400, "height": 800})
     page.emulate_media(color_scheme="dark")
     for path in (*PLAIN, *CHARTED):
-        page.goto(url + path)
+        open_ui_page(page, url, path)
         if path in CHARTED:
             wait_for_charts(page)
         assert page.evaluate("document.documentElement.scrollWidth") <= 400, path

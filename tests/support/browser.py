@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
+from urllib.parse import urljoin
 
 from playwright.sync_api import Browser, Page, sync_playwright
 
@@ -37,6 +38,12 @@ def open_window(browser: Browser, width: int = 1440) -> Iterator[Page]:
         page.on("request", lambda request: None if "//127.0.0.1" in request.url else wrong.append(request.url))
         yield page
     assert wrong == [], wrong
+
+
+def open_ui_page(page: Page, url: str, path: str) -> None:
+    """Sign in with the URL that `ripieno ui` has printed, and go to one of its pages."""
+    page.request.get(url, max_redirects=0)
+    page.goto(urljoin(url, path))
 
 
 def wait_for_charts(page: Page) -> None:

@@ -45,6 +45,7 @@ rayJobs:                   # Ray's Jobs API on port 7303 of that Service, with T
 
 ui:                        # the web UI, as the Service NAME-ui; users sign in with their access file
   enabled: false
+  behindProxy: false       # your own HTTPS proxy leads to the Service; without it or an Ingress, use port-forward
   ingress:
     host: ""               # creates an Ingress, which needs tlsSecret
     tlsSecret: ""

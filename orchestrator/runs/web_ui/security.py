@@ -1,10 +1,13 @@
 """Security of the web UI: host and origin checks, the content security policy and authentication.
 
-Remote users sign in with the token in their access file, which the controller verifies.
+On loopback, the server makes up a token for whoever started it. Remote users sign in with the token in their access
+file, which the controller verifies.
 """
 
 from __future__ import annotations
 
+import hmac
+import secrets
 import time
 from ipaddress import ip_address
 from pathlib import Path
@@ -19,6 +22,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from ripieno.orchestrator.runs.client.credentials_file import ControllerUnreachable
 from ripieno.orchestrator.runs.client.errors import Refused, TooManyRequests
 from ripieno.orchestrator.runs.client.web_ui_calls import UiClient
+from ripieno.orchestrator.runs.web_ui.run_data_cache import Source
 
 PLOTLY_STYLE_HASHES = (
     "'sha256-47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU='",  # an empty style element, to which Plotly adds rules
@@ -53,7 +57,7 @@ TOKEN_CACHE_S = 1.0
 class SecurityMiddleware:
     """Middleware that rejects cross-origin POSTs and restricts browsers to our own scripts and styles.
 
-    With `local`, the server has no sign-in, so the Host header must be a loopback name. This prevents DNS rebinding.
+    With `local`, the Host header must be a loopback name. This prevents DNS rebinding.
     """
 
     def __init__(self, app: ASGIApp, local: bool) -> None:
@@ -94,8 +98,23 @@ def is_local(host: str) -> bool:
         return False
 
 
+class OwnerToken:
+    """A random token that gives the rights of whoever started the server."""
+
+    HINT = "Open the URL that `ripieno ui` has printed, or paste the token at its end."
+
+    def __init__(self, source: Source) -> None:
+        self._source, self.token = source, secrets.token_hex(24)
+
+    def client(self, token: str) -> UiClient | None:
+        """Return the owner's client, or None for any other token."""
+        return self._source.client if hmac.compare_digest(token.encode(errors="replace"), self.token.encode()) else None
+
+
 class Authenticator:
     """A thread-safe cache of the tokens that a state folder's controller has verified."""
+
+    HINT = "Paste the token from your access file, which an operator makes with `ripieno access USER`."
 
     def __init__(self, state: Path) -> None:
         self._state, self._lock = state, Lock()

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import cache, partial
 from gzip import compress
 from pathlib import Path
-from urllib.parse import parse_qsl, quote
+from urllib.parse import parse_qsl, quote, urlencode
 
 import msgspec
 import uvicorn
@@ -21,7 +21,7 @@ from starlette.routing import Route
 
 from ripieno.cluster.gpu_count_and_ip import get_host_address
 from ripieno.cluster.worker_connections import Address
-from ripieno.orchestrator.errors import RipienoError
+from ripieno.orchestrator.errors import BadInput, RipienoError
 from ripieno.orchestrator.runs.client.controller_client import Client
 from ripieno.orchestrator.runs.client.credentials_file import ControllerUnreachable
 from ripieno.orchestrator.runs.client.errors import Refused, TooManyRequests
@@ -32,7 +32,7 @@ from ripieno.orchestrator.runs.web_ui.event_stream import stream_events
 from ripieno.orchestrator.runs.web_ui.page_url import link_run
 from ripieno.orchestrator.runs.web_ui.rendering import PAGES, TEMPLATES, View, render_content, render_error, render_view
 from ripieno.orchestrator.runs.web_ui.run_data_cache import Source
-from ripieno.orchestrator.runs.web_ui.security import Authenticator, SecurityMiddleware, is_local
+from ripieno.orchestrator.runs.web_ui.security import Authenticator, OwnerToken, SecurityMiddleware, is_local
 
 WILDCARD_HOSTS = ("0.0.0.0", "::")
 
@@ -53,17 +53,26 @@ def serve(
     source: Source,
     certificate: Path | None,
     notify: Callable[[str], None],
+    behind_proxy: bool = False,
 ) -> None:
-    """Serve until Ctrl-C. Sign-in is required unless the address is a loopback address.
+    """Serve until Ctrl-C. On loopback and without a proxy, the URL holds the only token; otherwise users bring theirs.
 
     Args:
         certificate: PEM file with the certificate and key, or None for plain HTTP.
         notify: Callback that receives the server's URL.
+        behind_proxy: A proxy adds HTTPS.
 
     Raises:
+        BadInput: Other hosts would send their tokens in clear text.
         OSError: The address cannot be bound.
     """
-    authenticator = None if is_local(address.host) else Authenticator(source.state)
+    if not (is_local(address.host) or certificate or behind_proxy):
+        raise BadInput(
+            f"--listen {address} would have users send their tokens in clear text. Pass --certificate FILE, or "
+            "--behind-proxy if only an HTTPS proxy can reach that address."
+        )
+    is_personal = is_local(address.host) and not behind_proxy
+    authenticator = OwnerToken(source) if is_personal else Authenticator(source.state)
     config = uvicorn.Config(
         create_app(source, authenticator),
         log_level="error",
@@ -74,7 +83,8 @@ def serve(
     with address.listen() as listening:
         host = get_host_address() if address.host in WILDCARD_HOSTS else address.host
         bound = Address(host, listening.getsockname()[1])
-        notify(f"{'https' if certificate else 'http'}://{bound}")
+        query = f"/?token={authenticator.token}" if isinstance(authenticator, OwnerToken) else ""
+        notify(f"{'https' if certificate else 'http'}://{bound}{query}")
         uvicorn.Server(config).run([listening])
 
 
@@ -82,11 +92,11 @@ class NotSignedIn(RipienoError):
     """The request has no valid token."""
 
     def __str__(self) -> str:
-        return "The token is missing or invalid. Copy it from your access file (made by `ripieno access USER`)."
+        return "The token is missing or invalid."
 
 
-def create_app(source: Source, authenticator: Authenticator | None = None) -> Starlette:
-    """Create the application. Without an authenticator nobody signs in, for a server that listens only on loopback."""
+def create_app(source: Source, authenticator: Authenticator | OwnerToken) -> Starlette:
+    """Create the application. An `OwnerToken` is for a server that listens only on loopback."""
     endpoints = _Endpoints(source, authenticator)
     return Starlette(
         routes=[
@@ -94,10 +104,10 @@ def create_app(source: Source, authenticator: Authenticator | None = None) -> St
             Route("/runs/{run}", endpoints.show_page),
             Route("/runs/{run}/{what}", endpoints.act_on_run, methods=["POST"]),
             Route("/sign-in", endpoints.sign_in, methods=["POST"]),
-            Route("/sign-out", _sign_out, methods=["POST"]),
+            Route("/sign-out", endpoints.sign_out, methods=["POST"]),
             Route("/{name}", _serve_asset),
         ],
-        middleware=[Middleware(SecurityMiddleware, local=authenticator is None)],
+        middleware=[Middleware(SecurityMiddleware, local=isinstance(authenticator, OwnerToken))],
         exception_handlers={RipienoError: endpoints.show_error, 404: endpoints.show_error},
     )
 
@@ -105,10 +115,14 @@ def create_app(source: Source, authenticator: Authenticator | None = None) -> St
 class _Endpoints:
     """The request handlers that need the data source or the signed-in user."""
 
-    def __init__(self, source: Source, authenticator: Authenticator | None) -> None:
+    def __init__(self, source: Source, authenticator: Authenticator | OwnerToken) -> None:
         self._source, self._authenticator = source, authenticator
 
     async def show_page(self, request: Request) -> Response:
+        if isinstance(self._authenticator, OwnerToken) and "token" in request.query_params:
+            others = urlencode([pair for pair in request.query_params.multi_items() if pair[0] != "token"])
+            target = quote(request.scope["path"]) + (f"?{others}" if others else "")
+            return await self._admit(request, request.query_params["token"], target)
         await run_in_threadpool(self._get_client, request)
         if "text/event-stream" in request.headers.get("accept", ""):
             return StreamingResponse(stream_events(partial(self._read_view, request)), media_type="text/event-stream")
@@ -122,16 +136,36 @@ class _Endpoints:
 
     async def sign_in(self, request: Request) -> Response:
         token, target = await _read_form_field(request, "token"), await _read_form_field(request, "target")
-        if self._authenticator is not None and await run_in_threadpool(self._authenticator.client, token) is None:
-            return self._ask_for_token(request, str(NotSignedIn()), target)
-        response = RedirectResponse(target if re.match(r"/[a-z?]", target) else "/", status_code=303)  # only our pages
-        response.set_cookie(TOKEN_COOKIE, token, httponly=True, samesite="strict", secure=request.url.scheme == "https")
+        return await self._admit(request, token, target)
+
+    async def sign_out(self, request: Request) -> Response:
+        response = RedirectResponse("/", status_code=303)
+        response.delete_cookie(self._get_cookie_name(request))
         return response
+
+    async def _admit(self, request: Request, token: str, target: str) -> Response:
+        """Keep a valid token in a cookie, and redirect to `target`."""
+        if await run_in_threadpool(self._authenticator.client, token) is None:
+            return self._ask_for_token(request, f"{NotSignedIn()} {self._authenticator.HINT}", target)
+        response = RedirectResponse(target if re.match(r"/[a-z?]", target) else "/", status_code=303)  # only our pages
+        response.set_cookie(
+            self._get_cookie_name(request),
+            token,
+            httponly=True,
+            # After a link on another site, such as a web terminal, the redirect would lack a strict cookie.
+            samesite="lax" if request.method == "GET" else "strict",
+            secure=request.url.scheme == "https" or request.headers.get("origin", "").startswith("https:"),
+        )
+        return response
+
+    def _get_cookie_name(self, request: Request) -> str:
+        """Browsers share a host's cookies between its ports, but each server on loopback has its own token."""
+        return f"{TOKEN_COOKIE}-{request.url.port}" if isinstance(self._authenticator, OwnerToken) else TOKEN_COOKIE
 
     async def show_error(self, request: Request, error: Exception) -> Response:
         if isinstance(error, NotSignedIn):
-            hint = "Paste the token from your access file, which an operator makes with `ripieno access USER`."
-            return self._ask_for_token(request, hint, _get_url(request) if request.method == "GET" else "/")
+            target = _get_url(request) if request.method == "GET" else "/"
+            return self._ask_for_token(request, self._authenticator.HINT, target)
         if isinstance(error, HTTPException):
             return self._respond(request, render_error("There is no page at this address.", 404))
         return self._respond(request, render_error(str(error), get_http_status(error)))
@@ -155,14 +189,12 @@ class _Endpoints:
             view=view,
             path=request.url.path if request.url.path in ("/queue", "/cluster") else "/",
             origin=origin if view.status == 200 else "",
-            is_signed_in=self._authenticator is not None and view.status == 200,
+            is_signed_in=isinstance(self._authenticator, Authenticator) and view.status == 200,
         )
         return HTMLResponse(html, view.status)
 
     def _get_client(self, request: Request) -> UiClient:
-        if self._authenticator is None:
-            return self._source.client
-        if (client := self._authenticator.client(request.cookies.get(TOKEN_COOKIE, ""))) is None:
+        if (client := self._authenticator.client(request.cookies.get(self._get_cookie_name(request), ""))) is None:
             raise NotSignedIn
         return client
 
@@ -170,12 +202,6 @@ class _Endpoints:
 def _get_url(request: Request) -> str:
     query = request.scope["query_string"].decode(errors="replace")
     return quote(request.scope["path"]) + (f"?{query}" if query else "")
-
-
-async def _sign_out(_: Request) -> Response:
-    response = RedirectResponse("/", status_code=303)
-    response.delete_cookie(TOKEN_COOKIE)
-    return response
 
 
 def _serve_asset(request: Request) -> Response:

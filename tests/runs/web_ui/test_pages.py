@@ -26,12 +26,14 @@ from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.web_ui.page_url import PageUrl
 from ripieno.orchestrator.runs.web_ui.run_data_cache import Source
 from ripieno.orchestrator.runs.web_ui.run_page import collect_run
-from ripieno.orchestrator.runs.web_ui.security import Authenticator
+from ripieno.orchestrator.runs.web_ui.security import Authenticator, OwnerToken
 from ripieno.orchestrator.runs.web_ui.server import create_app
 from ripieno.orchestrator.runtime.result_files.run_id_file import save_identity
 from ripieno.orchestrator.spec import Spec
+from tests.cli.test_commands import ripieno
 from tests.cli.test_run_listing import append, make
 from tests.support.digits_runs import digits_spec, open_inline_pool
+from tests.support.web_ui_client import open_as_owner
 
 ORIGIN = "http://127.0.0.1:7302"
 WHY = "it needs 2 of 2 CPUs, of which 0 are free; it is next"
@@ -50,9 +52,9 @@ def source(state: Path) -> Source:
 
 def browser(state: Path, *, visitors: bool = False, at: str = ORIGIN) -> TestClient:
     """Return a client for a local or a remote user."""
-    return TestClient(
-        create_app(source(state), Authenticator(state) if visitors else None), base_url=at, follow_redirects=False
-    )
+    if not visitors:
+        return open_as_owner(source(state), at, follow_redirects=False)
+    return TestClient(create_app(source(state), Authenticator(state)), base_url=at, follow_redirects=False)
 
 
 @pytest.fixture
@@ -158,8 +160,50 @@ def test_the_content_security_policy_allows_only_own_scripts_and_styles(tmp_path
 def test_a_foreign_host_header_is_rejected(tmp_path: Path, host: str) -> None:
     with browser(tmp_path) as visit:
         assert visit.get("/", headers={"host": host}).status_code == 403
-        for own in ("localhost:8080", "127.0.0.1:7302", "[::1]:7302"):
-            assert visit.get("/", headers={"host": own}).status_code == 200
+    for own in ("localhost:8080", "127.0.0.1:7302"):
+        with browser(tmp_path, at=f"http://{own}") as visit:
+            assert visit.get("/").status_code == 200
+    with browser(tmp_path) as visit:
+        assert visit.get("/", headers={"host": "[::1]:7302"}).status_code == 200
+
+
+def test_on_loopback_only_the_printed_token_reads_and_changes_runs(queue: Queue) -> None:
+    runs, ours = source(queue.state), {"origin": ORIGIN}
+    owner, stream = OwnerToken(runs), {"accept": "text/event-stream"}
+    with TestClient(create_app(runs, owner), base_url=ORIGIN, follow_redirects=False) as visit:
+        for query in ("", "?token=", "?token=guessed", "?token=é", f"?token={OwnerToken(runs).token}"):
+            for place in ("/", "/queue", "/cluster", "/runs/sweep"):
+                page = visit.get(place + query)
+                assert (page.status_code, WHY in page.text, owner.token in page.text) == (401, False, False)
+        assert visit.get("/", headers=stream).status_code == 401
+        assert visit.post("/runs/sweep/cancel", headers=ours).status_code == 401
+        assert queue.get("sweep").wish is DesiredState.RUN
+
+        let_in = visit.get(f"/runs/sweep?token={owner.token}&tab=logs")
+        assert (let_in.headers["location"], "HttpOnly" in let_in.headers["set-cookie"]) == (
+            "/runs/sweep?tab=logs",
+            True,
+        )
+        assert WHY in visit.get("/").text
+        assert visit.post("/runs/sweep/cancel", headers=ours).status_code == 303
+        assert queue.get("sweep").wish is DesiredState.CANCEL
+
+
+def test_two_servers_on_loopback_keep_their_own_cookies(tmp_path: Path) -> None:
+    with browser(tmp_path) as first, browser(tmp_path, at="http://127.0.0.1:8080") as second:
+        first.cookies.update(second.cookies)
+        assert first.get("/").status_code == 200
+
+
+def test_tokens_from_other_hosts_need_https(queue: Queue) -> None:
+    code, _, error = ripieno("ui", "--listen", "0.0.0.0:0", "--state", str(queue.state))
+    assert (code, "--certificate" in error, "--behind-proxy" in error) == (2, True, True), error
+
+    token = Client(queue.state).admit("ann").token
+    with browser(queue.state, visitors=True, at="http://cluster.example") as proxy:
+        assert proxy.get(f"/?token={token}").status_code == 401  # a proxy would log the URL
+        let_in = proxy.post("/sign-in", headers={"origin": "https://cluster.example"}, data={"token": token})
+        assert "Secure" in let_in.headers["set-cookie"].split("; ")
 
 
 @pytest.mark.parametrize("origin", ["http://evil.example", "http://127.0.0.1:8000", "null", None])

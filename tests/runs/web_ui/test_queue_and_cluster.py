@@ -6,7 +6,6 @@ from shutil import rmtree
 
 import psutil
 import pytest
-from starlette.testclient import TestClient
 
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.orchestrator.cli.run_inspection_commands import show
@@ -26,12 +25,12 @@ from ripieno.orchestrator.runs.lifecycle.controller_heartbeat import send_heartb
 from ripieno.orchestrator.runs.lifecycle.stop_signal import NeverStop
 from ripieno.orchestrator.runs.replay.run_status import read_status
 from ripieno.orchestrator.runs.web_ui.run_data_cache import Source
-from ripieno.orchestrator.runs.web_ui.server import create_app
 from tests.cli.test_run_listing import make
 from tests.support.digits_runs import digits_spec
 from tests.support.remote_worker import wait_until
 from tests.support.virtual_engines import VirtualEngines
 from tests.support.web_pages import read_rows, read_view
+from tests.support.web_ui_client import open_as_owner
 
 
 class Team:
@@ -168,7 +167,7 @@ def test_a_remote_viewer_gets_pages_after_their_process_died_but_not_after_a_rev
     make(team.queue.state, "only-there", started_s=1.0)
     team.source.client.admit("eve", "view").write(tmp_path / "eve.json")
     monkeypatch.setenv(VARIABLE, str(tmp_path / "eve.json"))
-    with TestClient(create_app(Source(tmp_path / "laptop", str)), base_url="http://127.0.0.1") as visit:
+    with open_as_owner(Source(tmp_path / "laptop", str)) as visit:
         assert visit.get("/runs/nosuch").status_code == 404
         (process,) = (
             child

@@ -64,7 +64,9 @@ containers:
       {{- end }}
   {{- if (.Values.ui).enabled }}
   - name: ui {{- include "ripieno.container" . | nindent 4 }}
-    command: [ripieno, ui, --listen, "0.0.0.0:7302", --state, /state]
+    {{- $proxied := or (.Values.ui.ingress).host .Values.ui.behindProxy }}
+    # Without a proxy, only `kubectl port-forward` reaches the UI, so that no token travels in clear text.
+    command: [ripieno, ui, --listen, "{{ if $proxied }}0.0.0.0{{ else }}127.0.0.1{{ end }}:7302", --behind-proxy, --state, /state]
     ports:
       - {name: ui, containerPort: 7302}
     resources:
