@@ -155,7 +155,14 @@ def _read_attributes(value: Any) -> dict[str, Any]:
     for name, slot in list_slots(kind):
         with suppress(AttributeError):
             attributes[name] = slot.__get__(value)
-    return attributes
+    return {name: item for name, item in attributes.items() if not _is_own_method(value, name, item)}
+
+
+def _is_own_method(value: Any, name: str, item: Any) -> bool:
+    """Return whether an attribute only repeats the class's method, as after Lightning has redirected `forward`."""
+    if type(item) is not MethodType or item.__self__ is not value:
+        return False
+    return next((vars(base)[name] for base in type(value).__mro__ if name in vars(base)), None) is item.__func__
 
 
 @cache
