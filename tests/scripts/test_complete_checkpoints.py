@@ -92,8 +92,10 @@ LOOPS = {
         from ripieno.lightning import BalancedStrategy
 
         class Module(lightning.LightningModule):
+            def forward(self, batch):
+                return self.net(batch)
             def training_step(self, batch):
-                return self.net(batch)["loss"]
+                return self(batch)["loss"]
             def on_train_batch_end(self, *_):
                 count_step()
             def configure_optimizers(self):
@@ -175,7 +177,12 @@ class Pretrained(transformers.PreTrainedModel):
 
 net = Pretrained(net)
 """
+LORA = "import peft\nnet = peft.get_peft_model(net, peft.LoraConfig(r=2, target_modules=['first']))\n"
+OWN_DDP = "dist.init_process_group('gloo')\nnet = nn.parallel.DistributedDataParallel(net)\n"
 OMISSIONS = {
+    "peft in the script's DDP": ("trainer", LORA + OWN_DDP, ""),
+    "compiled peft": ("trainer", LORA + "net = torch.compile(net, backend='eager')\n", ""),
+    "a pretrained model in the script's DDP": ("trainer", PRETRAINED + OWN_DDP, ""),
     "add_adapter": (
         "trainer",
         PRETRAINED + "import peft\nnet.add_adapter(peft.LoraConfig(r=2, target_modules=['first']))\n",

@@ -17,7 +17,7 @@ from ripieno._shared.private_names import get_private
 from ripieno.orchestrator.scripts.balancing.store_peers import connect_peers
 from ripieno.orchestrator.scripts.checkpoint_interfaces import TrainingState
 from ripieno.orchestrator.scripts.checkpointing.autosave import OWN_CHECKPOINT, Autosave, open_autosave
-from ripieno.orchestrator.scripts.checkpointing.frozen_parameters import FrozenParameters, is_engine
+from ripieno.orchestrator.scripts.checkpointing.frozen_parameters import FrozenParameters, is_engine, unwrap_model
 from ripieno.orchestrator.scripts.checkpointing.loader_replay import LoaderReplay
 from ripieno.orchestrator.scripts.checkpointing.state_dict_omission import (
     keep_parameters,
@@ -115,9 +115,10 @@ class TrainerCheckpoints(TrainingState):
             *((trainer.state, name, None) for name in BEST_FIELDS),  # this one must not become the best
             (trainer, "_save_rng_state", bool),  # it would restore them after loading a step's batches
         ]
-        save_model = getattr(trainer.model, "save_pretrained", None)
+        inner = self._unwrap_model()
+        save_model = getattr(inner, "save_pretrained", None)
         if save_model and "save_original_format" in signature(save_model).parameters:  # whose names it cannot load
-            replaced.append((trainer.model, "save_pretrained", partial(save_model, save_original_format=False)))
+            replaced.append((inner, "save_pretrained", partial(save_model, save_original_format=False)))
         models = self._list_models()
         may_omit = not trainer.model_init  # its model is built too late for `_load_frozen`
         with (
@@ -150,12 +151,17 @@ class TrainerCheckpoints(TrainingState):
         trainer = self._trainer
         return [trainer.model_wrapped if is_engine(trainer.model_wrapped) else trainer.model]
 
+    def _unwrap_model(self) -> Any:
+        """Return the model whose `save_pretrained` the library calls. The script may have wrapped it."""
+        model = unwrap_model(getattr(self._trainer.model, "_orig_mod", self._trainer.model))
+        return getattr(model, "_orig_mod", model)
+
     def _list_optional(self) -> set[int]:
         """peft saves only its adapters. A model's list of ignored keys, or a subclass, may leave out any part."""
         trainer = self._trainer
         has_adapters = any(hasattr(part, "peft_config") for part in trainer.model.modules())
         is_custom = any(get_private(type(trainer), name).__module__ != "transformers.trainer" for name in SAVE_METHODS)
-        if has_adapters or is_custom or getattr(trainer.model, "_keys_to_ignore_on_save", None):
+        if has_adapters or is_custom or getattr(self._unwrap_model(), "_keys_to_ignore_on_save", None):
             return set()
         return list_optional_parameters(self._list_models())
 
@@ -167,11 +173,11 @@ class TrainerCheckpoints(TrainingState):
         load_optimizer = get_private(trainer, "_load_optimizer_and_scheduler")
 
         def load_other_weights(*args: Any, **kwargs: Any) -> None:
-            has_added_adapter = hasattr(trainer.model, "get_adapter_state_dict") and "peft_config" in vars(
-                trainer.model
-            )
-            if has_added_adapter and not trainer.is_fsdp_enabled:
-                return  # the library cannot load what it saves after `add_adapter`, so `frozen` has all of it
+            inner = self._unwrap_model()
+            has_added_adapter = hasattr(inner, "get_adapter_state_dict") and "peft_config" in vars(inner)
+            has_wrapped_adapter = inner is not trainer.model and hasattr(inner, "peft_config")
+            if (has_added_adapter or has_wrapped_adapter) and not trainer.is_fsdp_enabled:
+                return  # the library cannot load what it saves of these, and `frozen` has all of it
             models = self._list_models()
             omitted = self.frozen.list_omitted(folder)
             with omit_parameters(models, omitted), keep_parameters(models, omitted):
