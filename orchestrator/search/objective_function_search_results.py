@@ -92,8 +92,9 @@ def write_objective_results(finished: FinishedRun) -> Results:
         summary += _summarize_confirmation(strategy)
         summary += summarize_failed_leaders(leaders)
     if search.command and strategy.finished:
+        winner = best[0].trial if best and search.has_metric else None
         try:
-            deliver_trial_files(finished.files, Path.cwd(), best[0].trial if best and search.has_metric else None)
+            summary += _summarize_files(deliver_trial_files(finished.files, Path.cwd(), winner), winner)
         except OSError as error:
             where = f"They are in trials/NUMBER/{FILES} in the run's folder"
             summary.append(Warn.DELAYED.row(f"the trials' files cannot be copied to the project: {error}. {where}"))
@@ -177,6 +178,16 @@ def _summarize_confirmation(strategy: ObjectiveTrials) -> Pairs:
         fix = "If your code sets its own seed, take it from ripieno.get_trial().seed or $RIPIENO_SEED"
         summary.append(Warn.AS_WRITTEN.row(f"all seeds of search.confirm gave the same results. {fix}"))
     return summary
+
+
+def _summarize_files(names: list[str], winner: int | None) -> list[tuple[str, str]]:
+    """Name the files that several trials have written. A table that they append to lacks the others' rows."""
+    if not names:
+        return []
+    shown = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+    version = "no trial's" if winner is None else "only the chosen trial's"
+    others = f"Each trial's is in trials/NUMBER/{FILES}. For a common file, use search.shared_files"
+    return [("your folder", f"has {version} {shown}. {others}")]
 
 
 def _summarize_choice(rows: Sequence[TrialRow], chosen: TrialRow, metric: str, folder: Path) -> Pairs:

@@ -53,6 +53,12 @@ def test_each_trial_keeps_its_file_and_the_project_gets_the_winners(name, exists
     assert read_by_trial(outcome, kept)[1] == "0.1"
 
 
+def test_a_later_write_does_not_reach_a_file_that_only_the_winner_has_written():
+    outcome = search("if test {x} = 0.1; then echo {x} >model.txt; fi")
+    Path("model.txt").write_text("overwritten by hand")
+    assert [file.read_text() for file in outcome.folder.glob("trials/*/files/model.txt")] == ["0.1\n"]
+
+
 @pytest.mark.parametrize(
     "write",
     [
@@ -79,6 +85,12 @@ def test_files_with_distinct_names_all_arrive_and_declared_ones_are_shared():
     assert sorted(file.read_text() for file in Path("out").iterdir()) == sorted(f"{x}\n" for x in LOSSES)
     assert sorted(map(float, Path("table.csv").read_text().split())) == sorted(LOSSES)
     assert (Path("cache/rows").exists(), (outcome.folder / ".work").exists()) == (True, False)
+
+
+def test_the_summary_names_a_table_that_lacks_the_other_trials_rows():
+    outcome = search("echo {x} >>table.csv && echo >own{x}")
+    (text,) = (text for _, text in outcome.rows if "search.shared_files" in text)
+    assert (Path("table.csv").read_text(), "table.csv" in text, "own0" in text) == ("0.1\n", True, False)
 
 
 def test_a_trial_does_not_continue_from_anothers_checkpoint():

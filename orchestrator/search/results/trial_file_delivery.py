@@ -16,10 +16,13 @@ from ripieno.orchestrator.scripts.launch.working_folder import collect_trial_fil
 from ripieno.orchestrator.search.trials.trial_files import FILES
 
 
-def deliver_trial_files(files: RunFolder, project: Path, winner: int | None) -> None:
+def deliver_trial_files(files: RunFolder, project: Path, winner: int | None) -> list[str]:
     """Put the trials' files into the project. Of a file or folder that they would overwrite, only the winner's goes.
 
     The trials keep their files. What the project had there before moves to `RunFolder.replaced`. Raises OSError.
+
+    Returns:
+        The files that several trials have written.
     """
     for root in filter(Path.is_dir, [*files.work.glob("trial-*")]):  # of workers that were killed
         own = files.trials / root.name.removeprefix("trial-") / FILES
@@ -34,15 +37,17 @@ def deliver_trial_files(files: RunFolder, project: Path, winner: int | None) -> 
     files.work.mkdir(exist_ok=True)
     with TemporaryDirectory(dir=files.work) as scratch:
         for folder, name in written:
-            if name.parts[0] in contested and folder.parent.name != str(winner):
+            is_winners = folder.parent.name == str(winner)
+            if name.parts[0] in contested and not is_winners:
                 continue
             source, target, draft = folder / name, locate_original(name, project), Path(scratch, "file")
             if target.suffix in (".py", ".sh") and target.exists():  # the owner may have edited it
                 continue
-            if name.parts[0] in contested or not _link(source, draft):  # a later write must not reach the winner's
+            if is_winners or not _link(source, draft):  # a later write must not reach the winner's
                 shutil.copy2(source, draft, follow_symlinks=False)
             move_output(draft, target, files.replaced / name)
     shutil.rmtree(files.work, ignore_errors=True)
+    return sorted(os.path.relpath(locate_original(name, project), project) for name in writers if writers[name] > 1)
 
 
 def _link(source: Path, target: Path) -> bool:
