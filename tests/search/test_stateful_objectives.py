@@ -8,6 +8,7 @@ from threading import Lock
 
 import optuna
 import pytest
+import torch
 
 import ripieno
 from ripieno.errors import RunFailed, SpecInvalid
@@ -100,6 +101,20 @@ def test_the_state_outlives_a_trials_process(without_ray, end):
     ripieno.search(objective, study=study, trials=len(XS), tracking={"enabled": False}, times={"hard_deadline_s": 5})
     assert [trial.value for trial in study.trials if trial.params["x"] != 0.7] == [t.value for t in expected.trials]
     assert read() == read_plain()
+
+
+def test_weights_that_trials_load_into_a_model_reach_the_script(without_ray):
+    kept, lowest = torch.nn.Linear(1, 1, bias=False), 9.0
+
+    def objective(trial):
+        nonlocal lowest
+        if (x := trial.suggest_float("x", 0, 1)) < lowest:
+            lowest = x
+            kept.load_state_dict({"weight": torch.tensor([[x]])})
+        return x
+
+    ripieno.search(objective, study=make_study(), trials=len(XS), tracking={"enabled": False})
+    assert (lowest, kept.weight.item()) == (min(XS), pytest.approx(min(XS)))
 
 
 @pytest.mark.soak

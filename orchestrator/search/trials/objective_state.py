@@ -28,6 +28,9 @@ MAX_VALUES = 2000
 MAX_ITEMS, MAX_ELEMENTS = 32, 4096
 """The watched items of a container, and the watched elements of an array."""
 
+MAX_WEIGHTS = 100_000_000
+"""The weights of a watched model. A larger one is usually a base that trials share, and too slow to save after each."""
+
 _ABSENT = object()
 _CACHE_NAME = re.compile("cache|memo(?!ry)", re.IGNORECASE)
 _ADDRESS = re.compile(" at 0x[0-9a-f]+")
@@ -299,6 +302,10 @@ def _fill(container: Any, content: Any) -> bool:
         container.clear()
         (container.update if isinstance(container, dict | set) else container.extend)(content)
         return True
+    if _is_model(container):
+        with suppress(RuntimeError):  # its layers have changed
+            container.load_state_dict(content.state_dict())
+            return True
     if type(container).__name__ in ("ndarray", "Tensor") and container.shape == content.shape:
         with suppress(ValueError, RuntimeError):  # it is read-only, or needs a gradient
             container[...] = content
@@ -330,14 +337,26 @@ def _summarize(value: Any) -> Any:
         return len(value)
     if kind is count:
         return repr(value)
+    if _is_model(value):
+        with suppress(RuntimeError, ValueError):  # a lazy or inference tensor
+            tensors = [*value.parameters(), *value.buffers()]
+            return [*map(_summarize_tensor, tensors)] if sum(item.numel() for item in tensors) <= MAX_WEIGHTS else None
     match kind.__module__.partition(".")[0], kind.__name__:
         case "numpy", "ndarray":
             return value.shape, hash(value.flat[:: value.size // MAX_ELEMENTS + 1].tobytes())
         case "torch", "Tensor":
-            return value.shape, value._version
+            return _summarize_tensor(value)
         case "pandas", "DataFrame" | "Series":
             return len(value)
     return None
+
+
+def _summarize_tensor(tensor: Any) -> tuple[Any, int]:
+    return tensor.shape, tensor._version
+
+
+def _is_model(value: Any) -> bool:
+    return issubclass(type(value), getattr(sys.modules.get("torch.nn"), "Module", ()))
 
 
 def _is_scalar(value: Any) -> bool:

@@ -9,7 +9,7 @@ from ripieno.orchestrator.search.trials.kept_state import KeptState
 from ripieno.orchestrator.search.trials.objective_pickling import dump_bytes
 from ripieno.orchestrator.search.trials.objective_state import ObjectiveState
 
-IMPORTS = "import argparse, collections, functools, logging, random\nimport numpy as np\n"
+IMPORTS = "import argparse, collections, functools, logging, random\nimport numpy as np, torch\n"
 CONFIG = {"x": 0.25}
 
 STATEFUL = {
@@ -27,8 +27,10 @@ STATEFUL = {
     "seen": "def f(c, seen=set()): seen.add(1)",
     "rows": "def g(rows, c): rows.append(1)\nf = functools.partial(g, collections.deque())",
     "scores": "scores = np.zeros(100)\ndef f(c): scores[7] = 1",
+    "net": "net = torch.nn.BatchNorm1d(1)\ndef f(c): net(torch.randn(4, 1))",
 }
 STATELESS = [
+    "net = torch.nn.BatchNorm1d(1).eval()\ndef f(c): net(torch.randn(4, 1))",
     "data = None\ndef f(c):\n global data\n if data is None: data = (np.ones(9), np.ones(9))",
     "loaded = {}\ndef f(c):\n if c['x'] not in loaded: loaded[c['x']] = np.ones(9)",
     "_cache = {}\ndef f(c): _cache[1] = 0.5",
