@@ -242,7 +242,7 @@ class Spec(OneVerb):
     allow_changed_data: bool = Field(
         default=False,
         exclude_if=not_,
-        description="continue or resume although the task's data have changed",
+        description="continue or resume although the data have changed",
     )
     threads: int = Field(
         default_factory=_compute_default_threads,

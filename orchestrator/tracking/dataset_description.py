@@ -42,7 +42,6 @@ from ripieno.orchestrator.runtime.result_files.final_results_payload import Fina
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 from ripieno.orchestrator.runtime.workers.file_digests import (
     CHANGED,
-    TABLE_SUFFIXES,
     FileRecord,
     hash_files,
     select_data_files,
@@ -68,11 +67,23 @@ from ripieno.orchestrator.tracking.sample_digests import (
 )
 from ripieno.trainers import Split, Task, load_task
 from ripieno.trainers.data.batch_collation import CPU
+from ripieno.trainers.data.prediction_inputs import MEDIA_SUFFIXES
 from ripieno.trainers.rng_seeding import seed_shared_rngs
+from ripieno.trainers.tabular_files.path_resolution import COMPRESSIONS, FORMATS, get_suffix
 
 FILE = "datasets.json"
 CHANGED_FILES = "files changed or vanished after the run started"
 ERROR_LENGTH = 300
+
+TABLE_SUFFIXES = frozenset({*FORMATS, ".npy", ".npz", ".h5", ".hdf5", ".xlsx"} - {".json"})
+"""Suffixes that mean data even while a model is being built."""
+
+DATA_SUFFIXES = TABLE_SUFFIXES.union(
+    (".json", ".txt", ".xml", ".pt", ".pth", ".pkl", ".pickle", ".bin", ".dat", ".data", ".mat", ".tar", ".zip", ".xz"),
+    COMPRESSIONS,
+    *MEDIA_SUFFIXES.values(),
+)
+"""The files that name a dataset in MLflow. Further suffixes would give unchanged data another digest."""
 
 Stamps: TypeAlias = Mapping[str, Collection[FileStamp]]
 
@@ -128,9 +139,9 @@ def profile_samples(task: Task, split: Split, seed: int, budget_s: float = BUDGE
         with watch_files(rest):
             whole = hash_all_samples(data, budget_s) if fits else ""
     except (Exception, SystemExit) as error:  # the user's code may raise anything
-        return _describe_error(error), select_data_files(probed)
+        return _describe_error(error), _select_files(probed)
     profile = DataProfile(len(data), sha256=whole, sampled_sha256=sampled, sampled_rows=count, has_paths=has_paths)
-    return profile, select_data_files(probed) | (select_data_files(rest) if whole else set())
+    return profile, _select_files(probed) | (_select_files(rest) if whole else set())
 
 
 def _describe_error(error: BaseException) -> DataProfile:
@@ -220,7 +231,7 @@ def _scan_splits(
         found = {split: profile_samples(task, Split(split), seed) for split in splits}
     opened = {name for _, names in found.values() for name in names}
     place = get_place()
-    shared = select_data_files(early, TABLE_SUFFIXES)
+    shared = _select_files(early, TABLE_SUFFIXES)
     shared |= {name for name, seen in stamps.items() if any(stamp.place == place for stamp in seen)}
     shared -= {*opened, *map(name_file, watched.wrote | early.wrote)}
     for unused in Split:
@@ -258,6 +269,10 @@ def _has_changed(file: Path, stamps: Collection[FileStamp], started_ms: int) -> 
     if same_copy := [stamp for stamp in stamps if stamp.place == now.place or stamp.modified_ns == now.modified_ns]:
         return any(stamp.modified_ns != now.modified_ns for stamp in same_copy)
     return changed_ns // 1_000_000 > started_ms
+
+
+def _select_files(watched: WatchedFiles, suffixes: Collection[str] = DATA_SUFFIXES) -> set[str]:
+    return select_data_files(watched, lambda file: file.suffix.lower() in suffixes or get_suffix(file) in suffixes)
 
 
 def _load_records(folder: Path) -> list[DatasetRecord]:

@@ -6,6 +6,7 @@ import sys
 import time
 from pathlib import Path
 
+import pyarrow as pa
 import pytest
 
 from ripieno.errors import DataChanged
@@ -16,7 +17,9 @@ from ripieno.orchestrator.runs.preflight.resume_overrides import override_resour
 from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
 from ripieno.orchestrator.runtime.workers import data_versions
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
+from ripieno.orchestrator.spec import Spec
 from ripieno.testing.local_launcher import LocalProcesses
+from tests.search.test_objective_processes import open_pool as open_objective_pool
 from tests.support.digits_runs import StopAfter
 from tests.support.fork_server import get_fork_server
 
@@ -97,6 +100,46 @@ def test_a_resume_is_refused_until_the_files_have_their_content_again(verb):
         shutil.move("copy", name)
     outcome = resume(folder, open_pool=open_pool)
     assert (outcome.outcome, outcome.weights_sha256) == ("done", expected.weights_sha256)
+
+
+@pytest.mark.parametrize("name", ["rows.libsvm", pytest.param("rows-idx1-ubyte", marks=pytest.mark.soak)])
+def test_a_data_file_counts_whatever_its_format_but_a_log_does_not(name):
+    Path("rows.csv").rename(name)
+    Path("notes.log").write_text("first")
+    Path("edited_rows.py").write_text(TASK.replace("rows.csv", name) + "open('notes.log').close()\n")
+    folder = start_and_stop()
+    Path(name).write_text(EDITS["rows.csv"])
+    Path("notes.log").write_text("second")
+    with pytest.raises(DataChanged) as refused:
+        resume(folder, open_pool=open_pool)
+    assert refused.value.changed == (name,)
+
+
+def test_a_task_may_turn_to_another_file_only_if_that_has_the_same_content():
+    Path("edited_rows.py").write_text(TASK.replace('"rows.csv"', 'max(pathlib.Path().glob("rows*.csv"))'))
+    expected, folder = start(make_spec(), open_pool=open_pool), start_and_stop()
+    Path("rows2.csv").write_text(EDITS["rows.csv"])
+    for _ in range(2):  # what a refused resume has read is not the run's data
+        with pytest.raises(DataChanged, match=r"rows\.csv"):
+            resume(folder, open_pool=open_pool)
+    Path("rows2.csv").write_text(FILES["rows.csv"])
+    assert resume(folder, open_pool=open_pool).weights_sha256 == expected.weights_sha256
+
+
+def test_a_search_over_a_function_stays_on_the_data_that_its_module_loads():
+    source = "ones = sum(map(int, open('rows.csv')))\ndef f(config):\n    return {'loss': ones + config['x']}\n"
+    Path("counted_rows.py").write_text(source)
+    search = {"objective": "counted_rows:f", "space": {"x": {"choice": [*range(30)]}}, "method": "grid"}
+    spec = Spec.model_validate({"search": {**search, "metric": "loss", "workers": 1}, "tracking": {"enabled": False}})
+    stop = StopAfter(4)
+    folder = start(spec, open_pool=open_objective_pool, observers=[stop], stop=stop).folder
+    Path("rows.csv").write_text(EDITS["rows.csv"])
+    with pytest.raises(DataChanged, match=r"rows\.csv"):
+        resume(folder, open_pool=open_objective_pool)
+    Path("rows.csv").write_text(FILES["rows.csv"])
+    assert resume(folder, open_pool=open_objective_pool).outcome == "done"
+    values = pa.ipc.open_file(folder / "results/trials.arrow").read_all()["value"].to_pylist()
+    assert sorted(values) == [20 + x for x in range(30)]
 
 
 @pytest.mark.soak

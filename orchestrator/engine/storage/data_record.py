@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import TypeAlias
 
 import msgspec
 
@@ -14,10 +15,10 @@ MAX_FILES = 5000
 COMPARE_DATA = "compare_data"
 """The operation that compares a worker's data with the record. Parameters: `files`, and the names of `splits`.
 
-Metrics: the splits' fingerprints, and `CHANGED_FILE` or `MISSING_FILE` followed by a file's position in `files`.
+Metrics: the splits' fingerprints, and one of the prefixes below followed by a file's position in `files`.
 """
 
-CHANGED_FILE, MISSING_FILE = "changed.", "missing."
+CHANGED_FILE, MISSING_FILE, REPLACED_FILE = "changed.", "missing.", "replaced."
 
 
 class FileVersion(msgspec.Struct, frozen=True, tag="file"):
@@ -40,14 +41,23 @@ class SplitFingerprint(msgspec.Struct, frozen=True, tag="split"):
     value: float
 
 
-def encode_entries(entries: Iterable[FileVersion | SplitFingerprint]) -> bytes:
+class Refusal(msgspec.Struct, frozen=True, tag="refusal"):
+    """A resume was refused. Only the first `kept` entries count; its workers have added the others."""
+
+    kept: int
+
+
+Entry: TypeAlias = FileVersion | SplitFingerprint | Refusal
+
+
+def encode_entries(entries: Iterable[Entry]) -> bytes:
     """Encode entries for the record. Each starts its line, because a kill may have cut the one before."""
     return b"".join(b"\n" + msgspec.json.encode(entry) for entry in entries)
 
 
 def read_entries(folder: Path, offset: int = 0) -> tuple[list[FileVersion | SplitFingerprint], int]:
-    """Return the entries from a byte offset, and the offset after the last whole one."""
-    entries, decoder, end = [], msgspec.json.Decoder(FileVersion | SplitFingerprint), offset
+    """Return the entries that count from a byte offset, and the offset after the last whole one."""
+    entries, decoder, end = [], msgspec.json.Decoder(Entry), offset
     with suppress(FileNotFoundError), (folder / DATA_RECORD).open("rb") as file:
         file.seek(offset)
         for line in file:
@@ -55,4 +65,5 @@ def read_entries(folder: Path, offset: int = 0) -> tuple[list[FileVersion | Spli
             with suppress(msgspec.DecodeError):
                 entries.append(decoder.decode(line))
                 end = offset
-    return entries, end
+    kept = next((entry.kept for entry in entries if isinstance(entry, Refusal)), None)
+    return [entry for entry in entries[:kept] if not isinstance(entry, Refusal)], end

@@ -320,7 +320,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             if isinstance(pool, RemotePool) and start_reporter.can_requeue:
                 await_workers(restored, pool, hooks.stop)
             device = _check_device(run, restored, executor) if resumed else ""
-            if lost is not None and (lost.work_items or not restored.finished):
+            if lost is not None and ((lost.work_items and run.spec.task) or not restored.finished):
                 require_same_data(data_watch, executor)
             if lost is not None:
                 with abandon_without_workers(hooks.stop):

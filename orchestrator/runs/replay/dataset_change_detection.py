@@ -1,4 +1,4 @@
-"""Detection of changes to the task's data since a run's workers read it."""
+"""Detection of changes to a task's or objective's data since a run's workers read it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ from ripieno.orchestrator.engine.storage.data_record import (
     DATA_RECORD,
     MAX_FILES,
     MISSING_FILE,
+    REPLACED_FILE,
+    Entry,
     FileVersion,
+    Refusal,
     SplitFingerprint,
     encode_entries,
     read_entries,
@@ -73,6 +76,7 @@ class DataWatch:
     def __init__(self, spec: Spec, folder: Path, core: Core, *, run: str, is_resumed: bool) -> None:
         self._run = run
         self._spec, self._folder, self._core = spec, folder, core
+        self._has_data = bool(spec.task or (spec.search and spec.search.objective))
         self._files: dict[str, FileVersion] = {}
         self._splits: dict[str, float] = {}
         self._read_s, self._prepared_s, self._offset = -inf, -inf, 0
@@ -84,7 +88,8 @@ class DataWatch:
                 for value in by_worker.values():
                     self._splits.setdefault(metric.removeprefix(FINGERPRINT), value)
         self._unchecked = set(self._splits)
-        if is_resumed and spec.task:
+        self._inherited = len(self._files) + len(self._splits)
+        if is_resumed and self._has_data:
             splits = starmap(SplitFingerprint, self._splits.items())
             write_durably(folder / DATA_RECORD, [data := encode_entries(self._files.values()) + encode_entries(splits)])
             self._offset = len(data)
@@ -102,16 +107,18 @@ class DataWatch:
         place = Place(role=AGGREGATOR if self._spec.served else WORKER)
         metrics = execute(Work(0, 0, COMPARE_DATA, {}, {"files": msgspec.to_builtins(files), "splits": splits}, place))
         changed = [file.name for number, file in enumerate(files) if f"{CHANGED_FILE}{number}" in metrics]
+        replaced = (file.name for number, file in enumerate(files) if f"{REPLACED_FILE}{number}" in metrics)
+        changed = changed or [f"{name} (the task now reads another file)" for name in replaced]
         if not changed and (samples := self._list_changed_splits(metrics)):  # alone, a missing file may be a cache
             changed = [file.name for number, file in enumerate(files) if f"{MISSING_FILE}{number}" in metrics]
             changed += map(_name_samples, samples)
         if changed:
-            raise DataChanged(self._run, tuple(changed))
+            raise self._refuse(changed)
         self._unchecked -= {split for split in splits if f"{FINGERPRINT}{split}" in metrics}
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         """Raises RunFailed, or DataChanged if the data have changed before a resume."""
-        if actions is NO_ACTIONS or not self._spec.task:
+        if actions is NO_ACTIONS or not self._has_data:
             return
         prepared = [event.metrics for event in batch.events if isinstance(event, Result) and event.work_id < 0]
         self._prepared_s = batch.now_s if prepared else self._prepared_s  # digests come by another connection
@@ -121,11 +128,19 @@ class DataWatch:
         for metrics in prepared:
             splits = self._list_changed_splits(metrics)
             if self._unchecked.intersection(splits):
-                raise DataChanged(self._run, tuple(changed or map(_name_samples, splits)))
+                raise self._refuse(changed or map(_name_samples, splits))
             changed = changed or [*map(_name_samples, splits)]
             self._record_fingerprints(metrics)
         if changed and not self._spec.allow_changed_data:
             raise RunFailed(describe_changed_data(self._run, changed, "changed during the run, or differ by host"))
+
+    def _refuse(self, changed: Iterable[str]) -> DataChanged:
+        self._append([Refusal(self._inherited)])
+        return DataChanged(self._run, tuple(changed))
+
+    def _append(self, entries: Iterable[Entry]) -> None:
+        with suppress(OSError), (self._folder / DATA_RECORD).open("ab") as file:  # the journal reports a full disk
+            file.write(encode_entries(entries))
 
     def _take_entries(self) -> list[str]:
         """Keep the first entry of each name, and return the files that a later one contradicts."""
@@ -149,8 +164,7 @@ class DataWatch:
         self._unchecked -= found.keys()
         if new := {split: value for split, value in found.items() if split not in self._splits}:
             self._splits |= new
-            with suppress(OSError), (self._folder / DATA_RECORD).open("ab") as file:  # the journal reports a full disk
-                file.write(encode_entries(starmap(SplitFingerprint, new.items())))
+            self._append(starmap(SplitFingerprint, new.items()))
 
 
 def _name_samples(split: str) -> str:

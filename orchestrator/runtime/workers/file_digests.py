@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import site
 import sysconfig
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Iterable
 from math import inf
 from pathlib import Path
 from time import monotonic
@@ -14,8 +14,6 @@ import msgspec
 
 from ripieno._shared.run_logging.data_files import WatchedFiles, name_file
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.trainers.data.prediction_inputs import MEDIA_SUFFIXES
-from ripieno.trainers.tabular_files.path_resolution import COMPRESSIONS, FORMATS, get_suffix
 
 CHANGED, MISSING = "changed", "missing"
 BUDGET_BYTES = 1 << 30
@@ -24,16 +22,6 @@ MAX_WHOLE_FILES = 20_000
 BLOCKS = 16
 BLOCK_BYTES = 1 << 16
 SAMPLED_BYTES = BLOCKS * BLOCK_BYTES
-
-TABLE_SUFFIXES = frozenset({*FORMATS, ".npy", ".npz", ".h5", ".hdf5", ".xlsx"} - {".json"})
-"""Suffixes that mean data even while a model is being built."""
-
-DATA_SUFFIXES = TABLE_SUFFIXES.union(
-    (".json", ".txt", ".xml", ".pt", ".pth", ".pkl", ".pickle", ".bin", ".dat", ".data", ".mat", ".tar", ".zip", ".xz"),
-    COMPRESSIONS,
-    *MEDIA_SUFFIXES.values(),
-)
-
 
 _digests: dict[tuple[Path, int, int, int], str] = {}  # of large files, by version; splits often share one
 
@@ -55,13 +43,12 @@ class FileRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         return f"{self.name} ({self.problem or 'size only'})"
 
 
-def select_data_files(watched: WatchedFiles, suffixes: Collection[str] = DATA_SUFFIXES) -> set[str]:
+def select_data_files(watched: WatchedFiles, may_be_data: Callable[[Path], bool]) -> set[str]:
     """Return the names of the data files. Those in libraries and hidden folders count only if Ripieno read them."""
     libraries = tuple(f"{folder}/" for folder in (sysconfig.get_path("stdlib"), *site.getsitepackages()))
     names = set(map(name_file, watched.reported))
     for file in watched.opened:
-        has_suffix = file.suffix.lower() in suffixes or get_suffix(file) in suffixes
-        if not has_suffix or str(file).startswith(libraries):
+        if str(file).startswith(libraries) or not may_be_data(file):
             continue
         name = name_file(file)
         is_hidden = any(part.startswith(".") and part != ".." for part in Path(name).parts)

@@ -21,6 +21,7 @@ from typing import IO, Any, Literal, NamedTuple, TypeAlias
 from ripieno._shared.run_logging.log_functions import write_strings
 from ripieno._shared.run_logging.scope import get_scope, log_to
 from ripieno.cluster.device_errors import find_device_error
+from ripieno.orchestrator.runtime.workers.data_versions import report_data_digests
 from ripieno.orchestrator.runtime.workers.trial_forking import TrialForks
 from ripieno.orchestrator.search.trials.import_seeding import ImportGenerators
 from ripieno.orchestrator.search.trials.kept_state import KeptState, StateChange, StateLost, explain_loss
@@ -126,7 +127,7 @@ def serve(connection: Connection, *, owns_process: bool = True) -> None:
         generators = ImportGenerators(source.seed)
         forks = TrialForks(generators.reseed) if source.isolate else None
         try:
-            with generators.seed_import() if owns_process else nullcontext():
+            with generators.seed_import() if owns_process else nullcontext(), report_data_digests():
                 function = load_function(source)
         except BaseException as error:
             failed = _describe_error(error)

@@ -42,8 +42,10 @@ from ripieno.orchestrator.engine.core.objective_function_trial_requests import (
     thin_points,
 )
 from ripieno.orchestrator.engine.storage.checkpoint_folders import list_checkpoint_files
+from ripieno.orchestrator.engine.storage.data_record import COMPARE_DATA
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.worker_pools.executor_interface import MetricsWithReport, WorkFailed
+from ripieno.orchestrator.runtime.workers.data_versions import compare_files
 from ripieno.orchestrator.scripts.launch.environment import CommandSettings
 from ripieno.orchestrator.scripts.launch.returned_outputs import OutputSender
 from ripieno.orchestrator.search.trials.checkpoint_transfer import CheckpointClient
@@ -202,6 +204,8 @@ class ObjectiveExecutor:
     def execute(self, work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         """Start, continue or stop a trial. Raises WorkFailed, with the metrics so far, if the trial fails."""
         params: Mapping[str, Any] = work.params
+        if work.kind == COMPARE_DATA:
+            return {}, compare_files(params)
         number = params["trial"]
         if number == NO_TRIAL:
             sleep(PAUSE_S)
