@@ -19,6 +19,9 @@ FIRST_BEHAVIOR: Final = 1
 UNSENT_BEHAVIOR: Final = 2
 """The version of a federated server that sends none to its sites."""
 
+UNSENT_CHECK_BEHAVIOR: Final = 7
+"""The latest version of an engine that sends none with a spec to the process that checks its task."""
+
 Change: TypeAlias = Callable[[int], bool]
 """Return whether runs of a behavior version have the change."""
 

@@ -164,7 +164,10 @@ def test_a_released_entry_point_exists(name):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("commit", "verb"),
-    [*product(["583ace83", "690679b0"], ["command", "train", "search"]), *product(["9305624b"], [*SPECS, "tune"])],
+    [
+        *product(["583ace83", "690679b0", "1050d042"], ["command", "train", "search"]),
+        *product(["9305624b"], [*SPECS, "tune"]),
+    ],
 )
 def test_a_releases_engine_finishes_on_upgraded_nodes(ray_cluster, tmp_path, commit, verb):
     archive = shutil.which("git") and subprocess.run(

@@ -14,6 +14,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.device_errors import may_be_device_fault
 from ripieno.cluster.forkserver import Child, ChildEnded, ForkServer, ForkServerUnavailable
@@ -45,7 +46,7 @@ def check_in_child(fork_server: ForkServer, source: Source, spec: Spec) -> Seque
     with Connection(parent_end.detach()) as connection:
         try:
             with child_end:
-                request = encode_value(source.data).encode()
+                request = encode_value(_build_request(source, spec)).encode()
                 streams = child_end.fileno(), 2, 2  # stdout may be reserved for JSON
                 child = fork_server.fork(f"{__name__}:serve", "", name="dry-run", path=sys.path, streams=streams)
         except (ForkServerUnavailable, TypeError):
@@ -69,8 +70,17 @@ def serve(_: str) -> None:
     connection = Connection(os.dup(0))
     with Path(os.devnull).open() as devnull:
         os.dup2(devnull.fileno(), 0)  # user code may read stdin
-    spec, _violations = validate_fields(Source(json.loads(connection.recv_bytes())))
+    spec = _read_request(json.loads(connection.recv_bytes()))
     connection.send_bytes(encode_value(_run_checks(spec)).encode())
+
+
+def _build_request(source: Source, spec: Spec) -> dict[str, Any]:
+    """The checking process may have been upgraded, and must not reply with keys that this engine does not know."""
+    return {**source.data, "behavior": spec.behavior}
+
+
+def _read_request(data: Mapping[str, Any]) -> Spec:
+    return validate_fields(Source({"behavior": behaviors.UNSENT_CHECK_BEHAVIOR, **data}))[0]
 
 
 def _run_checks(spec: Spec, use_gpu: bool = False) -> tuple[Sequence[Violation], Mapping[str, tuple[Path, list[Path]]]]:
@@ -115,7 +125,7 @@ def check_on_worker(
         return refusals
     try:
         with launch_single_worker(spec, cluster) as worker:
-            report = _request_report(worker, source)
+            report = _request_report(worker, _build_request(source, spec))
             cluster.gpu = worker.gpu
     except NoPlace as error:
         if isinstance(error, WorkerTimeout) and start_reporter.can_requeue:
@@ -150,10 +160,10 @@ def _give_up_start(cause: str, node_ids: Sequence[str] = ()) -> Sequence[Violati
     return [Violation(((),), f"{reason}.")]
 
 
-def _request_report(worker: SingleWorker, source: Source) -> _Report | None:
+def _request_report(worker: SingleWorker, request: Mapping[str, Any]) -> _Report | None:
     """Return the worker's report, or None if its errors may be those of its GPU. Raises WorkFailed."""
     try:
-        report = worker.call(_report_from_worker, source.data)
+        report = worker.call(_report_from_worker, request)
     except WorkFailed as error:
         if _suspect_gpu(worker, [error.failure.message]):
             return None
@@ -177,7 +187,7 @@ def _suspect_gpu(worker: SingleWorker, errors: Sequence[str]) -> bool:
 
 
 def _report_from_worker(folder: SharedFolder, data: Any) -> _Report:
-    spec, _ = validate_fields(Source(data))
+    spec = _read_request(data)
     without_task = check_without_task(spec)
     violations, source_files = _run_checks(spec, use_gpu=spec.resources.per_worker.gpu > 0)
     return _Report(violations, without_task, source_files)
