@@ -71,7 +71,8 @@ def validate_objective_search(spec: Spec) -> Iterator[Violation]:
     space, _ = read_space(search.space)
     yield from validate_sampling(spec)
     yield from _validate_target(search, space)
-    for section, prefix, allowed in ((spec, (), SPEC_KEYS), (search, ("search",), SEARCH_KEYS)):
+    spec_keys = SPEC_KEYS | {"allow_changed_data"} if spec.records_data else SPEC_KEYS
+    for section, prefix, allowed in ((spec, (), spec_keys), (search, ("search",), SEARCH_KEYS)):
         for key in _list_changed_keys(section, allowed):
             why = f"applies only to a Task, not to search.{'objective' if search.objective else 'command'}. Remove it."
             yield reject((*prefix, key), why)

@@ -427,6 +427,11 @@ class Spec(OneVerb):
         return self.is_task_based
 
     @property
+    def records_data(self) -> bool:
+        """Whether workers record the data that they read, so that a resume can compare them."""
+        return bool(self.task or (self.search and self.search.objective))
+
+    @property
     def is_task_based(self) -> bool:
         """False for a command, a Flower project, and a search over a function or command."""
         return self.command is None and self.flower is None and not self.searches_objective

@@ -131,6 +131,7 @@ def test_a_search_over_a_function_stays_on_the_data_that_its_module_loads():
     Path("counted_rows.py").write_text(source)
     search = {"objective": "counted_rows:f", "space": {"x": {"choice": [*range(30)]}}, "method": "grid"}
     spec = Spec.model_validate({"search": {**search, "metric": "loss", "workers": 1}, "tracking": {"enabled": False}})
+    assert override_resources(spec, ["allow_changed_data=true"]).allow_changed_data
     stop = StopAfter(4)
     folder = start(spec, open_pool=open_objective_pool, observers=[stop], stop=stop).folder
     Path("rows.csv").write_text(EDITS["rows.csv"])

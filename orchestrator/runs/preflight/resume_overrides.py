@@ -71,7 +71,7 @@ def adopt_changes(stored: Spec, changed: Spec) -> Spec:
 def may_change(spec: Spec, key: str) -> bool:
     """Return whether a resume may change a key such as "train.micro_batch_size"."""
     keys = key.split(".")
-    if keys[0] == RESOURCES or (key == CHANGED_DATA and spec.task):
+    if keys[0] == RESOURCES or (key == CHANGED_DATA and spec.records_data):
         return True
     is_for_memory = keys[0] in MEMORY_KEYS or (keys[-1] == MICRO_BATCH and not {"model", "space"} & {*keys})
     return is_for_memory and _has_memory_keys(spec)

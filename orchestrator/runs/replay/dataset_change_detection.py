@@ -76,7 +76,6 @@ class DataWatch:
     def __init__(self, spec: Spec, folder: Path, core: Core, *, run: str, is_resumed: bool) -> None:
         self._run = run
         self._spec, self._folder, self._core = spec, folder, core
-        self._has_data = bool(spec.task or (spec.search and spec.search.objective))
         self._files: dict[str, FileVersion] = {}
         self._splits: dict[str, float] = {}
         self._read_s, self._prepared_s, self._offset = -inf, -inf, 0
@@ -89,7 +88,7 @@ class DataWatch:
                     self._splits.setdefault(metric.removeprefix(FINGERPRINT), value)
         self._unchecked = set(self._splits)
         self._inherited = len(self._files) + len(self._splits)
-        if is_resumed and self._has_data:
+        if is_resumed and spec.records_data:
             splits = starmap(SplitFingerprint, self._splits.items())
             write_durably(folder / DATA_RECORD, [data := encode_entries(self._files.values()) + encode_entries(splits)])
             self._offset = len(data)
@@ -118,7 +117,7 @@ class DataWatch:
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         """Raises RunFailed, or DataChanged if the data have changed before a resume."""
-        if actions is NO_ACTIONS or not self._has_data:
+        if actions is NO_ACTIONS or not self._spec.records_data:
             return
         prepared = [event.metrics for event in batch.events if isinstance(event, Result) and event.work_id < 0]
         self._prepared_s = batch.now_s if prepared else self._prepared_s  # digests come by another connection
