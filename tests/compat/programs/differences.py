@@ -71,7 +71,7 @@ CORRECTIONS = (
         "An AutoHAS search whose scores were no better than chance delivered its choice as a success.",
     ),
     Difference(
-        "test_overlap_between_server_and_client_samples",
+        "test_overlap_between_server_and_client_samples|test_samples_of_the_server_that_are_its_clients_too",
         "too many values to unpack",
         "Only the proxy set was compared with the training split, so a test split that overlaps it was scored.",
     ),
@@ -93,6 +93,11 @@ NOT_PROMISED = (
         "(06598dc|f0f68e89) .*test_a_disk_that_takes_no_checkpoint",
         "has no attribute 'observe'",
         "It implements the engine's internal observer.",
+    ),
+    Difference(
+        "test_a_proxy_is_balanced_and_the_same_in_every_process",
+        "'Context' object has no attribute 'balanced'",
+        "It calls a method that `test_public_surface.py` lists as removed. `draw_proxy` returns its indices.",
     ),
     Difference(
         "f0f68e89 .*test_it_is_not_begun_for_a_spec_that_is_wrong",
