@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader
 from ripieno.distributed import balance, check_rebatch
 from ripieno.orchestrator.scripts.balancing import rank_exchange
 from ripieno.orchestrator.scripts.balancing.loop_options import Options
-from ripieno.orchestrator.scripts.balancing.message_tree import MessageTree
+from ripieno.orchestrator.scripts.balancing.message_tree import MessageTree, encode_record
 from ripieno.orchestrator.scripts.balancing.step_division import Batch, describe_batch
 
 ACCUMULATE = 8
@@ -55,7 +55,7 @@ class Emulation:
         start_s = time.thread_time()
         for level, node in enumerate(tree.nodes):
             messages = [self._vary(message, child) for child in range(len(node.senders))]
-            records = b"".join(map(pickle.dumps, list(enumerate(messages))[1:]))
+            records = b"".join(encode_record(*record) for record in list(enumerate(messages))[1:])
             tree.open_store(level).append(f"{number}/records", records)
             tree.open_store(level).add(f"{number}/count", len(messages) - 1)
             message = merge(messages)

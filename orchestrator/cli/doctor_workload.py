@@ -9,6 +9,7 @@ import os
 import signal
 import socket
 import sys
+import zlib
 from collections.abc import Callable
 from datetime import timedelta
 from itertools import pairwise
@@ -107,12 +108,14 @@ def measure_ddp(device: torch.device) -> None:
     reduce_s, step_s = time_s(lambda: dist.all_reduce(values), 8), time_s(step)
     with model.no_sync():
         delay_s = (SLOWDOWN - 1) * time_s(step) * (rank == 1)
-    straggler_s, hosts = time_s(lambda: step(delay_s)), [""] * size
-    dist.all_gather_object(hosts, socket.gethostname())
+    straggler_s = time_s(lambda: step(delay_s))
+    hosts = torch.zeros(size, dtype=torch.int64, device=device)
+    hosts[rank] = zlib.crc32(socket.gethostname().encode())
+    dist.all_reduce(hosts)
     if rank == 0:
         version = ".".join(map(str, torch.cuda.nccl.version())) if large else ""
         report(backend=f"{backend} {version}".strip(), device=get_device_name(device), torch=torch.__version__)
-        report(hosts=len(set(hosts)), bus_bytes_per_s=2 * (1 - 1 / size) * values.nbytes / reduce_s)
+        report(hosts=len(set(hosts.tolist())), bus_bytes_per_s=2 * (1 - 1 / size) * values.nbytes / reduce_s)
         report(step_s=step_s, straggler_s=straggler_s)
     dist.destroy_process_group()
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from ripieno.trainers.gradient_exchange.signed_pickles import all_gather_signed, broadcast_signed
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.weights.flat_parameter_layout import is_shardable
 
@@ -21,6 +22,7 @@ class Ranks:
         device: The device on which this rank computes and communicates.
         first_host_size: Number of ranks, starting at 0, on the host that stores the tensors. The rest are remote.
         local: Flat vectors are not shared, and hold only this rank's elements.
+        key: Signs the objects that the ranks send each other.
     """
 
     rank: int
@@ -28,6 +30,7 @@ class Ranks:
     device: torch.device
     first_host_size: int
     local: bool = False
+    key: bytes = field(default=b"", repr=False)
 
     @property
     def is_on_first_host(self) -> bool:
@@ -64,9 +67,7 @@ class Ranks:
 
     def broadcast_object(self, value: Any) -> Any:
         """Broadcast an object from rank 0."""
-        box = [value]
-        dist.broadcast_object_list(box, device=self.device)
-        return box[0]
+        return broadcast_signed(self.key, value, device=self.device)
 
     def broadcast_tensors(self, value: Tensors) -> Tensors:
         """Broadcast tensors to remote ranks. Sharded ones arrive as meta tensors; `Shards` transfers their data."""
@@ -81,9 +82,7 @@ class Ranks:
 
     def all_gather_objects(self, value: Any) -> list[Any]:
         """All-gather an object."""
-        found: list[Any] = [None] * self.size
-        dist.all_gather_object(found, value)
-        return found
+        return all_gather_signed(self.key, value)
 
     def barrier(self) -> None:
         """Wait for all ranks."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import faulthandler
+import hmac
 import json
 import os
 import secrets
@@ -114,7 +115,12 @@ class LocalRanks:
         self._stacks: list[Path] = []
 
     def begin(
-        self, rendezvous: Rendezvous, host: int = 0, address: str = LOOPBACK, others: Mapping[str, Connection] = {}
+        self,
+        rendezvous: Rendezvous,
+        host: int = 0,
+        address: str = LOOPBACK,
+        others: Mapping[str, Connection] = {},
+        secret: str = "",
     ) -> None:
         """Fork the ranks from this process's fork server.
 
@@ -122,7 +128,9 @@ class LocalRanks:
             host: This host's index in `rendezvous`.
             address: The address at which other hosts reach this one.
             others: Connections to the other hosts by address. Each answers like a single rank.
+            secret: The run's, which ranks on several hosts need to sign their messages.
         """
+        key = hmac.digest(secret.encode(), rendezvous.url.encode(), "sha256") if secret else secrets.token_bytes(32)
         fork_server = ForkServer.get_inherited() or ForkServer.new()
         interface, location = ("lo", "") if len(rendezvous.ranks) == 1 else (find_interface(address), f" on {address}")
         for rank in rendezvous.get_ranks(host):
@@ -136,6 +144,7 @@ class LocalRanks:
                 interface=interface,
                 folder=str(self._folder),
                 stacks=str(stacks),
+                key=key,
                 slow_factor=self._slow_factor,
             )
             with child_end:

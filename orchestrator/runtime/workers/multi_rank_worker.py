@@ -121,7 +121,7 @@ class Gang:
         rendezvous = Rendezvous(url, address, port, parts)
         for host, other in enumerate(others.values(), start=1):
             other.send_bytes(msgspec.msgpack.encode(HostSettings(rendezvous, host, self._min_timeout_s)))
-        self._local_ranks.begin(rendezvous, address=address, others=others)
+        self._local_ranks.begin(rendezvous, address=address, others=others, secret=self._secret)
         self.ranks = ranks
 
     def _connect_host(self, address: str) -> Connection:

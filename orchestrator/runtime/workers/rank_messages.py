@@ -56,6 +56,7 @@ class RankSettings(msgspec.Struct, frozen=True, kw_only=True):
         interface: Network interface for reaching the other ranks.
         folder: Shared memory folder; on the first host, it holds the values.
         stacks: File for stack dumps, used in hang detection.
+        key: See `Ranks`.
         slow_factor: See `Slowdown`.
     """
 
@@ -66,6 +67,7 @@ class RankSettings(msgspec.Struct, frozen=True, kw_only=True):
     interface: str
     folder: str
     stacks: str
+    key: bytes
     slow_factor: float = 1.0
 
 

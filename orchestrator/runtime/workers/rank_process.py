@@ -155,4 +155,4 @@ def _init_process_group(settings: RankSettings) -> Ranks:
         device = torch.device(device.type, torch.accelerator.current_device_index())
         backend = f"cpu:gloo,{device.type}:{dist.get_default_backend_for_device(device)}"
     dist.init_process_group(backend, init_method=rendezvous.url, rank=rank, world_size=ranks)
-    return Ranks(rank, ranks, device, first_host_size=rendezvous.ranks[0])
+    return Ranks(rank, ranks, device, first_host_size=rendezvous.ranks[0], key=settings.key)

@@ -42,10 +42,10 @@ def serve(argument: str) -> None:
     ):
         for worker in accept_peers(listener, settings.endpoint.secret):
             with closing(worker), suppress(EOFError, OSError):
-                _run_ranks(worker, settings.training, folder.path)
+                _run_ranks(worker, settings.training, folder.path, settings.endpoint.secret)
 
 
-def _run_ranks(worker: Connection, training: TaskSettings, folder: Path) -> None:
+def _run_ranks(worker: Connection, training: TaskSettings, folder: Path, secret: str) -> None:
     """Run one gang's ranks. Raises EOFError or OSError when the worker disconnects."""
 
     def is_released() -> bool:
@@ -54,7 +54,7 @@ def _run_ranks(worker: Connection, training: TaskSettings, folder: Path) -> None
 
     part = msgspec.msgpack.decode(worker.recv_bytes(), type=HostSettings)
     with closing(LocalRanks(training, folder, interrupted=is_released, min_timeout_s=part.min_timeout_s)) as ranks:
-        ranks.begin(part.rendezvous, part.host, get_local_address(worker))
+        ranks.begin(part.rendezvous, part.host, get_local_address(worker), secret=secret)
         while True:
             request = worker.recv_bytes()
             try:

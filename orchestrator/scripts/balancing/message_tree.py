@@ -1,13 +1,12 @@
 """The merging of one small message from each rank, in a tree of stores that the ranks host themselves.
 
 Unlike a collective, it lets a rank send without waiting, and read the result later or never. No process handles more
-than a few dozen messages of a round, and the job's rendezvous store holds only the addresses.
+than a few dozen messages of a round, and the job's rendezvous store holds only the addresses. Others can write
+to a store, so every message is signed.
 """
 
 from __future__ import annotations
 
-import io
-import pickle
 import socket
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -20,13 +19,16 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
+from ripieno.orchestrator.scripts.message_key import load_message_key
 from ripieno.trainers.errors import ExchangeAborted
 from ripieno.trainers.gradient_exchange.rendezvous import find_own_address, listen
+from ripieno.trainers.gradient_exchange.signed_pickles import dump_signed, load_signed
 
 FAN_OUT = 32
 KEPT_ROUNDS = 3  # a rank is at most two rounds ahead of the others' reading
 ROOT_KEYS = ("records", "count", "result")
 CONNECT_S = 5.0
+SIZE_BYTES = 4
 
 
 class Node(NamedTuple):
@@ -65,7 +67,7 @@ class MessageTree:
         self._rounds.append(number)
         for level, node in enumerate(self.nodes):
             store = self.open_store(level)
-            store.append(f"{number}/records", pickle.dumps((node.child, message)))
+            store.append(f"{number}/records", encode_record(node.child, message))
             arrived = store.add(f"{number}/count", 1)
             if arrived == 1 and len(self._rounds) > KEPT_ROUNDS:  # this rank has time to spare
                 for name in ROOT_KEYS if level + 1 == len(self.nodes) else (*ROOT_KEYS, "readers"):
@@ -76,13 +78,13 @@ class MessageTree:
             message = merge([records[child] for child in range(arrived)])
             if level + 1 == len(self.nodes):
                 self._merged = {number: message}
-                store.set(f"{number}/result", pickle.dumps(message))
+                store.set(f"{number}/result", dump_signed(load_message_key(), message))
 
     def fetch(self, number: int) -> Any:
         """Wait for a round's merged message. Raises RuntimeError if a rank is lost or late."""
         if number in self._merged:
             return self._merged[number]
-        return pickle.loads(self._fetch(number, 0)) if self.nodes else self._own
+        return load_signed(load_message_key(), self._fetch(number, 0)) if self.nodes else self._own
 
     def list_missing(self, number: int) -> list[int]:
         """Return the ranks that a round lacks. Beyond this rank's own node, each stands for its subtree."""
@@ -109,8 +111,12 @@ class MessageTree:
             self._stores[level] = dist.PrefixStore(f"{self._prefix}/{level}/{host}", store)
         return self._stores[level]
 
+    def _find_host(self, host: int) -> tuple[str, str, int]:
+        name, address, port = load_signed(load_message_key(), self._rendezvous.get(f"host/{host}"))
+        return name, address, port
+
     def _connect_to(self, host: int) -> dist.Store:
-        name, address, port = pickle.loads(self._rendezvous.get(f"host/{host}"))
+        name, address, port = self._find_host(host)
         if not _is_reachable(name, address, port):  # a TCPStore would try again until its timeout
             raise RuntimeError(f"rank {host} does not answer at {address}:{port}")
         return dist.TCPStore(address, port, timeout=self._rendezvous.timeout)
@@ -131,12 +137,14 @@ class MessageTree:
         if self.is_host:
             server = start_server()
             place = ("", 0) if server is None else (server.host, server.port)
-            rendezvous.set(f"host/{self._rank}", pickle.dumps((socket.gethostname(), *place)))
-        is_connected = all(_is_reachable(*pickle.loads(rendezvous.get(f"host/{host}"))) for host in hosts)
+            rendezvous.set(f"host/{self._rank}", dump_signed(load_message_key(), (socket.gethostname(), *place)))
+        is_connected = all(_is_reachable(*self._find_host(host)) for host in hosts)
         rendezvous.add("failures", int(not is_connected))
         if rendezvous.add("count", 1) == size:
-            rendezvous.set("prefix", pickle.dumps("" if rendezvous.add("failures", 0) else token_hex(8)))
-        return str(pickle.loads(rendezvous.get("prefix")))
+            rendezvous.set(
+                "prefix", dump_signed(load_message_key(), "" if rendezvous.add("failures", 0) else token_hex(8))
+            )
+        return str(load_signed(load_message_key(), rendezvous.get("prefix")))
 
 
 @cache
@@ -174,10 +182,18 @@ def _list_nodes(senders: Sequence[int], place: int) -> list[Node]:
     return nodes
 
 
+def encode_record(child: int, message: Any) -> bytes:
+    """Return a child's signed message, for appending to those of a node's other children."""
+    signed = dump_signed(load_message_key(), (child, message))
+    return len(signed).to_bytes(SIZE_BYTES) + signed
+
+
 def _read_records(data: bytes) -> dict[int, Any]:
-    records = io.BytesIO(data)
     messages = {}
-    while records.tell() < len(data):
-        child, message = pickle.load(records)
+    end = 0
+    while end < len(data):
+        start = end + SIZE_BYTES
+        end = start + int.from_bytes(data[end:start])
+        child, message = load_signed(load_message_key(), data[start:end])
         messages[child] = message
     return messages

@@ -26,6 +26,7 @@ from ripieno.orchestrator.scripts.balancing.step_totals import is_for_team, merg
 from ripieno.orchestrator.scripts.collective_calls import listen
 from ripieno.orchestrator.scripts.ranks.rank_state import format_ranks
 from ripieno.orchestrator.scripts.ranks.start_prefix import open_start_store
+from ripieno.trainers.gradient_exchange.signed_pickles import SignatureInvalid
 
 T = TypeVar("T")
 
@@ -197,6 +198,8 @@ class StoreExchange:
     def _name_loss(self, tree: MessageTree | None = None) -> Iterator[None]:
         try:
             yield
+        except SignatureInvalid as error:
+            raise LoopError(f"rank {self.rank}: {error}.") from None
         except RuntimeError as error:
             missing = [] if tree is None else tree.list_missing(self._round)
             raise LoopError(

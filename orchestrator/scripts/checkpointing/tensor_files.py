@@ -14,6 +14,8 @@ from torch import Tensor, nn
 
 from ripieno.orchestrator.scripts.audit.value_digests import is_dense
 from ripieno.orchestrator.scripts.loading.data_order import compute_digest
+from ripieno.orchestrator.scripts.message_key import load_message_key
+from ripieno.trainers.gradient_exchange.signed_pickles import all_gather_signed
 
 PIECE_WORDS = 1 << 20
 
@@ -38,9 +40,7 @@ def gather_messages(message: Any, *, is_alone: bool = False) -> list[Any]:
     """Return the message of each rank that writes."""
     if is_alone or not dist.is_initialized() or dist.get_world_size() == 1:
         return [message]
-    messages: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(messages, message)
-    return messages
+    return all_gather_signed(load_message_key(), message)
 
 
 def is_sharded(tensor: Tensor) -> bool:

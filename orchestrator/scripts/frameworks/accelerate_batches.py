@@ -12,7 +12,7 @@ from typing import Any
 
 from accelerate import Accelerator
 from accelerate.data_loader import DataLoaderShard
-from accelerate.utils import gather_object, send_to_device, synchronize_rng_states
+from accelerate.utils import send_to_device, synchronize_rng_states
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
@@ -29,6 +29,7 @@ from ripieno.orchestrator.scripts.balancing.step_totals import StepTotals
 from ripieno.orchestrator.scripts.balancing.store_peers import connect_peers
 from ripieno.orchestrator.scripts.checkpointing.autosave import find_autosave
 from ripieno.orchestrator.scripts.checkpointing.loader_replay import LoaderReplay
+from ripieno.orchestrator.scripts.checkpointing.tensor_files import gather_messages
 from ripieno.orchestrator.scripts.frameworks.accelerate_loader import PreparedLoader, RemainingBatches
 from ripieno.orchestrator.scripts.frameworks.attribute_replacement import replace_attribute
 from ripieno.orchestrator.scripts.loading.loader_inspection import find_as_is_reason
@@ -307,7 +308,7 @@ class _AsIsBatches(BalancedBatches):
     def _gather_after(self, backward: Callable[..., None], loss: Tensor, **options: Any) -> None:
         backward(loss, **options)
         if self._accelerator.sync_gradients:
-            messages = gather_object([self._totals.encode()])
+            messages = gather_messages(self._totals.encode())
             self._totals.complete(lambda: messages)
 
 

@@ -9,10 +9,10 @@ from math import inf
 from time import monotonic
 from typing import Any, NamedTuple
 
-from accelerate.utils import gather_object
 from torch.utils.data import BatchSampler, DataLoader
 
 from ripieno._shared.warning_kinds import Warn
+from ripieno.orchestrator.scripts.checkpointing.tensor_files import gather_messages
 from ripieno.orchestrator.scripts.loading.data_comparison import count_samples
 from ripieno.orchestrator.scripts.loading.seeded_reading import borrow_generators, create_seeded_loader
 
@@ -76,7 +76,7 @@ def measure_lengths(trainer: Any, loader: DataLoader[Any]) -> Sequence[float] | 
     rank = trainer.args.process_index
     ranks = trainer.args.world_size
     own = _measure_share(trainer, loader, range(rank, count, ranks))
-    shares = dict(gather_object([((rank, count), own)]))
+    shares = dict(gather_messages(((rank, count), own)))
     lengths = array("f", [0.0]) * count
     for other in range(ranks):
         if (share := shares.get((other, count))) is None:

@@ -58,6 +58,7 @@ INTERNAL_VARIABLES = (
 )
 MLFLOW_VARIABLES = ("MLFLOW_TRACKING_URI", "MLFLOW_RUN_ID", "MLFLOW_EXPERIMENT_NAME", "MLFLOW_EXPERIMENT_ID")
 SQLITE = "sqlite:///"
+LOOPBACK = "127.0.0.1"
 
 _local_folders = ExitStack()
 atexit.register(_local_folders.close)
@@ -200,6 +201,8 @@ def build_environments(settings: CommandSettings, start: Mapping[str, Any], addr
         address: This node's address.
     """
     node, ranks, size = start["node"], settings.ranks, settings.nodes * settings.ranks
+    if settings.nodes == 1 and settings.ray is None:  # no other host needs its ports
+        start, address = {**start, "address": LOOPBACK}, LOOPBACK
     shared = {
         "PYTHONUNBUFFERED": 1,
         "TORCH_NCCL_ASYNC_ERROR_HANDLING": 1,

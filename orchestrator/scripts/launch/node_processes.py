@@ -40,10 +40,12 @@ from ripieno.orchestrator.scripts.launch.environment import (
     CommandSettings,
     build_environments,
 )
+from ripieno.orchestrator.scripts.launch.loopback_store import BIND_NOTICE, host_store
 from ripieno.orchestrator.scripts.launch.ray_job_settings import HeadAccess, RayNode, write_node_command
 from ripieno.orchestrator.scripts.launch.replacements import has_trained
 from ripieno.orchestrator.scripts.launch.returned_outputs import OutputSender
 from ripieno.orchestrator.scripts.launch.working_folder import Launch, prepare_launch
+from ripieno.orchestrator.scripts.message_key import KEY_FILE
 from ripieno.orchestrator.train.strategy.script_messages import GIVEN_UP, JOINS, name_rank
 
 FAILED_BEFORE_RESUMING = (
@@ -288,6 +290,19 @@ class _RankStarts:
 
     def start_all(self) -> None:
         """Raises OSError if the program cannot be started."""
+        settings = self._settings
+        if settings.ray is None:  # a Ray job's ranks use its cluster's token
+            key = self._stack.enter_context(make_scratch_folder()) / "key"
+            key.touch(0o600)
+            key.write_bytes(hmac.digest(settings.endpoint.secret.encode(), b"messages between ranks", "sha256"))
+            variables = {KEY_FILE: str(key)}
+            has_own_port = settings.launches and not any("torch" in Path(word).name for word in self.arguments[:3])
+            if settings.nodes == 1 and settings.ranks > 1 and not has_own_port:
+                variables |= self._stack.enter_context(
+                    host_store(self.arguments, self._environments[0], self._launch.folder)
+                )
+            for environment in self._environments.values():
+                environment |= variables
         for rank in self._environments:
             self._start(rank)
 
@@ -345,7 +360,7 @@ class _RankStarts:
             env=self._launch.complete(self._environments[rank], self._settings.tracking) | own,
             cwd=self._launch.folder,
             grace_s=node.start[GRACE],
-            on_line=partial(node.on_line, rank),
+            on_line=lambda stream, line: None if BIND_NOTICE in line else node.on_line(rank, stream, line),
         )
         node.running[rank] = self._stack.enter_context(command)
 

@@ -22,6 +22,7 @@ import torch
 import torch.distributed as dist
 
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.scripts.message_key import load_message_key
 from ripieno.orchestrator.scripts.ranks.rank_placement import check_placement
 from ripieno.orchestrator.scripts.ranks.rank_state import RankState
 from ripieno.orchestrator.scripts.ranks.script_collectives import Collectives, Connection
@@ -30,11 +31,13 @@ from ripieno.orchestrator.scripts.ranks.step_exchange import StepExchange
 from ripieno.trainers.errors import ExchangeAborted
 from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.gradient_exchange.rendezvous import find_own_address
+from ripieno.trainers.gradient_exchange.signed_pickles import SignatureInvalid, compute_signature, require_signature
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 
 LINGER_S = 0.3
 CLOSE_S = 2.0
 FORM_S = 10.0  # a rank that takes longer is reported by the first collective or step
+SIGNATURE = "signature"
 SCRIPT_GROUP = "script"
 GRADIENT_GROUP = "gradients"
 NO_TIMEOUT = timedelta(days=7)  # the script's thread enforces its own
@@ -62,6 +65,20 @@ class _Standing(NamedTuple):
     collectives: int
     is_donor: bool
     lacks_state: bool
+
+
+def _sign_state(state: Tensors) -> Tensors:
+    """Add a signature to a serialized state, whose tensors hold pickles."""
+    signature = compute_signature(load_message_key(), (part.numpy().data for part in state.values()))
+    return {**state, SIGNATURE: torch.frombuffer(bytearray(signature), dtype=torch.uint8)}
+
+
+def _verify_state(signed: Tensors) -> Tensors:
+    """Return the state that `_sign_state` got. Raises SignatureInvalid."""
+    state = {name: part for name, part in signed.items() if name != SIGNATURE}
+    signature = signed[SIGNATURE].numpy().tobytes() if SIGNATURE in signed else b""
+    require_signature(load_message_key(), (part.numpy().data for part in state.values()), signature)
+    return state
 
 
 class Rank:
@@ -186,7 +203,7 @@ class Rank:
             else:
                 on_failure = generation.on_failure or (steps.end if self.collectives.connection else state.fail)
                 on_failure(f"another rank has exited or is unreachable: {error}")
-        except LoopError as error:
+        except (LoopError, SignatureInvalid) as error:
             state.fail(str(error))
         except Exception as error:
             if self._generation is generation:
@@ -223,9 +240,9 @@ class Rank:
             raise ExchangeAborted("no rank can send the training state")
         for member, donor in zip(new, cycle(donors[:: max(1, len(donors) // (len(new) or 1))])):  # spread over hosts
             if group.rank == donor and serialize:
-                group.send(serialize(), member)
+                group.send(_sign_state(serialize()), member)
             elif group.rank == member:
-                received = group.receive(donor)
+                received = _verify_state(group.receive(donor))
         with state.changed:
             self._require_current(generation)
             self.collectives.done = max(standing.collectives for standing in standings)

@@ -16,11 +16,13 @@ from torch import Tensor
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.scripts.collective_calls import announce
+from ripieno.orchestrator.scripts.message_key import load_message_key
 from ripieno.orchestrator.scripts.ranks.evaluation_guard import EvaluationGuard
 from ripieno.orchestrator.scripts.ranks.rank_state import RankState, format_ranks
 from ripieno.orchestrator.scripts.script_lines import describe_caller
 from ripieno.trainers.errors import ExchangeAborted
 from ripieno.trainers.gradient_exchange.process_group import Group
+from ripieno.trainers.gradient_exchange.signed_pickles import SignatureInvalid, sign, verify
 
 T = TypeVar("T")
 
@@ -69,7 +71,13 @@ class Collectives:
         state = self._state
         if state.is_joining or state.world_size == 1:
             return self._replay(name) or {state.rank: message}
-        messages = self.run(name, lambda group, ranks: dict(zip(ranks, group.gather(message), strict=True)))
+        key = load_message_key()
+        own = sign(key, message)  # many messages are pickles
+
+        def exchange(group: Group, ranks: Sequence[int]) -> dict[int, bytes]:
+            return {rank: verify(key, signed) for rank, signed in zip(ranks, group.gather(own), strict=True)}
+
+        messages = self.run(name, exchange)
         if self._reserve_record(sum(len(name) + len(part) for part in messages.values())):
             self.start_up.append((name, messages))
         return messages
@@ -145,7 +153,7 @@ class Collectives:
                 state.changed.notify_all()
         except ExchangeAborted as error:
             on_failure(f"{name} failed, because another rank has exited or is unreachable: {error}")
-        except LoopError as error:
+        except (LoopError, SignatureInvalid) as error:
             state.fail(str(error))
         except Exception as error:
             state.fail(f"{name} failed: {error!r}")

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import msgspec
-import torch.distributed as dist
 
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.scripts.message_key import load_message_key
 from ripieno.orchestrator.scripts.ranks.rank_state import format_ranks
 from ripieno.orchestrator.scripts.replica.loop_replica import LoopReplica
+from ripieno.trainers.gradient_exchange.signed_pickles import broadcast_signed
 
 
 def wait_for_longer_inputs(replica: LoopReplica, *, counts_as_zero: bool) -> None:
@@ -23,10 +24,9 @@ def wait_for_longer_inputs(replica: LoopReplica, *, counts_as_zero: bool) -> Non
     if len(set(last_steps.values())) > 1:
         source = max(last_steps, key=last_steps.__getitem__)
         registered = replica.registered.shared
-        state = [registered.encode() if source == rank.state.rank else b""]
-        dist.broadcast_object_list(state, source)
+        state = broadcast_signed(load_message_key(), registered.encode() if source == rank.state.rank else b"", source)
         if last_step < last_steps[source]:
-            registered.decode(state[0])
+            registered.decode(state)
             registered.load_again()
     replica.resume()
 
