@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import os
 import re
+from collections.abc import Iterator
 from functools import lru_cache
 from urllib.parse import quote, quote_plus, unquote
 
-from ripieno.cluster.secret_names import is_secret
+from ripieno.cluster.secret_names import ISSUED_TOKEN, MIN_CREDENTIAL_CHARS, is_credential, is_secret
 
 SECRETS_ENV = "RIPIENO_SECRETS"
 """Environment variable with the comma-separated names of the variables that hold secrets."""
@@ -35,6 +36,21 @@ _NAMED_VALUE = re.compile(
 )
 """`name=value`, `"name": "value"` or `name value`. It consumes nothing, so a value may be the next match's name."""
 
+_NAMED_LITERAL = re.compile(
+    r"""(?:
+        (?:getenv|putenv|get|setdefault|add_argument|option)\(\s*["'](?P<argument>[\w.-]{1,80}+)["'],
+            (?:[^()]{0,200}?default\s*=)?
+        | ["'](?P<key>[\w.-]{1,80}+)["']\s*(?::|\]\s*=)
+        | (?<![\w-])(?P<name>\w{1,80}+)(?:[ ]*:[\w\[\]|. ]{1,40}+)?[ ]*:?=
+    )
+    [\s(]{0,80}+[rbuf]{0,2}(?P<quote>\"{3}|'{3}|["'])(?P<value>[^"'\n]{1,4096}+)(?P=quote)""",
+    re.VERBOSE,
+)
+"""A string that Python code gives to a variable, a parameter or a key, or as the default of a variable or an option."""
+
+_PASSWORD = re.compile(r"://[^/?\s:@\[\"']*:(?!\d+[/?])([^\s@\"']{1,200})@")
+_TEMPLATE = re.compile(r"[$<{%*]")
+
 MAX_MESSAGE_CHARS = 1 << 14
 """Maximum length of an error message or traceback, so that the result carrying it can be delivered."""
 
@@ -47,13 +63,44 @@ _LINE_BREAKS_AND_TABS = re.compile("[\t\n\u2028\u2029]")
 
 
 def redact(text: str) -> str:
-    """Hide what `redact_code` hides, and the values of options and variables whose names mark them as secrets."""
-    return _hide_named_values(redact_code(text))
+    """Hide the run's secrets, the credentials in URIs, and the values whose names mark them as secrets."""
+    return _hide_named_values(_hide_unnamed(text))
 
 
 def redact_code(text: str) -> str:
-    """Hide the run's secrets, and the credentials in URIs. In Python code, `token=token` must stay as it is."""
-    return _hide_parameters(_USER_INFO.sub("", hide_secrets(text)))
+    """Like `redact` for Python code, where only a string can be a secret: `token=token` must stay as it is."""
+    for secret in sorted(list_code_secrets(text), key=len, reverse=True):
+        text = text.replace(secret, HIDDEN)
+    return _hide_unnamed(text)
+
+
+def list_code_secrets(text: str) -> set[str]:
+    """Return the secrets that Python code has in its strings and comments."""
+    named = (
+        (found["argument"] or found["key"] or found["name"], found["value"]) for found in _NAMED_LITERAL.finditer(text)
+    )
+    options = ((found["name"], found["bare"]) for found in _NAMED_VALUE.finditer(text) if found["name"][:2] == "--")
+    pairs = (*named, *((name, value) for name, value in options if value and not value.isidentifier()))
+    return {value for name, value in pairs if is_credential(name, value)} | {*ISSUED_TOKEN.findall(text)}
+
+
+def list_named_secrets(text: str) -> list[str]:
+    """Return the values in a command line or a script that are secrets beyond reasonable doubt."""
+    pairs = ((found["name"], found["quoted"] or found["bare"]) for found in _iter_pairs(text))
+    return [*(value for name, value in pairs if is_credential(name, value)), *ISSUED_TOKEN.findall(text)]
+
+
+def list_uri_secrets(text: str) -> list[str]:
+    """Return the passwords and the secret parameters of the URIs in a text."""
+    values = _PASSWORD.findall(text)
+    for found in _PARAMETER.finditer(text) if "://" in text else ():
+        if _SECRET_NAME.search(unquote(found[1])) and (value := _VALUE.match(text, found.end())):
+            values += [value[0]] if len(value[0]) >= MIN_CREDENTIAL_CHARS else []
+    return [value for value in values if not _TEMPLATE.match(value)]
+
+
+def _hide_unnamed(text: str) -> str:
+    return ISSUED_TOKEN.sub(HIDDEN, _hide_parameters(_USER_INFO.sub("", hide_secrets(text))))
 
 
 def hide_secrets(text: str) -> str:
@@ -85,13 +132,16 @@ def _hide_parameters(text: str) -> str:
 
 def _hide_named_values(text: str) -> str:
     pieces, start = [], 0
-    for found in _NAMED_VALUE.finditer(text):
+    for found in _iter_pairs(text):
         group = "quoted" if found["quote"] else "bare"
-        is_pair = not found["space"] or found["name"].startswith("--")
-        if is_pair and found.start() >= start and is_secret(found["name"], found[group]):
+        if found.start() >= start and is_secret(found["name"], found[group]):
             pieces += [text[start : found.start(group)], HIDDEN]
             start = found.end(group)
     return "".join([*pieces, text[start:]])
+
+
+def _iter_pairs(text: str) -> Iterator[re.Match[str]]:
+    return (found for found in _NAMED_VALUE.finditer(text) if not found["space"] or found["name"].startswith("--"))
 
 
 def sanitize_text(text: str, max_chars: int = MAX_MESSAGE_CHARS) -> str:

@@ -38,6 +38,17 @@ class ArgumentInvalid(TrainersError):
         return f"{self.task}.model() has no argument {self.argument!r}{suggest_name(self.argument, self.allowed)}"
 
 
+class SecretUnset(TrainersError):
+    """An argument of `Task.model` refers to a variable that is not set. The argument is the variable's name."""
+
+    def __str__(self) -> str:
+        (name,) = self.args
+        return (
+            f"the model's arguments need the secret {name}. Set that environment variable; for a run, also list it in "
+            "environment.secrets"
+        )
+
+
 class OptimizerInvalid(TrainersError):
     """An optimizer's name or options are invalid."""
 

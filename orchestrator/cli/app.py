@@ -201,7 +201,7 @@ def run(
     if resume and name is None:
         raise typer.BadParameter("--resume needs --name to identify the run to resume.")
     from ripieno.orchestrator.cli.log_config import log_to_stderr
-    from ripieno.orchestrator.cli.resume_from_storage import restore_for_resume
+    from ripieno.orchestrator.cli.resume_from_storage import read_submitted_spec, restore_for_resume
     from ripieno.orchestrator.cli.spec_from_task_file import build_default_spec, format_spec
     from ripieno.orchestrator.engine.storage.run_lookup import remember_state_folder
     from ripieno.orchestrator.runs.preflight import check as check_spec
@@ -215,7 +215,10 @@ def run(
     add_import_paths(*([derived.folder] if derived else []), Path.cwd(), *beside)
     call = Call(RUN_SPEC if spec else RUN_COMMAND, debug=debug)
     overrides += _make_flag_overrides(serve, state)
-    source, location = locate_spec(call, derived.spec if derived else _read_spec_argument(spec, overrides), overrides)
+    given = derived.spec if derived else _read_spec_argument(spec, overrides)
+    if spec and name and context.find_root().params.get("refusal_file"):  # a controller's engine
+        given = read_submitted_spec(spec, name)
+    source, location = locate_spec(call, given, overrides)
     log_to_stderr("warning")
     context.with_resource(freeze_code())
     folder = spec.absolute().parent if spec and not derived else Path.cwd()

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from ripieno.cluster.text_sanitizing import HIDDEN, sanitize_cell
-from ripieno.orchestrator.engine.storage.withheld_values import Keys
+from ripieno.orchestrator.engine.storage.withheld_values import iter_strings
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.runs.location.entry_points import RERUN, Call
 from ripieno.orchestrator.runs.preflight.locate_spec import locate_spec
@@ -76,7 +76,7 @@ def prepare_rerun(reference: str, overrides: Sequence[str]) -> dict[str, Any]:
 def _ask_for_values(record: CodeRecord, data: Mapping[str, Any], overrides: Sequence[str]) -> Iterator[str]:
     """Yield a request for each value of the spec that MLflow has hidden or altered, unless an override replaces it."""
     given = [tuple(override.partition("=")[0].strip().split(".")) for override in overrides]
-    for keys, value in _iter_strings(data):
+    for keys, value in iter_strings(data):
         may_be_altered = HIDDEN in value or "://" in value  # a URI loses its user name without a mark
         is_unsafe = may_be_altered if record.hidden is None else list(keys) in record.hidden
         names = tuple(map(str, keys))
@@ -85,14 +85,6 @@ def _ask_for_values(record: CodeRecord, data: Mapping[str, Any], overrides: Sequ
             settable = ".".join(takewhile(lambda name: "." not in name, names))
             state = "may have been altered to" if record.hidden is None else "was altered to"
             yield f"{'.'.join(names)} {state} {value!r:.200}; pass the original with --set {settable}=…"
-
-
-def _iter_strings(value: Any, keys: Keys = ()) -> Iterator[tuple[Keys, str]]:
-    if isinstance(value, str):
-        yield keys, value
-    elif isinstance(value, Mapping | list):
-        for key, inner in value.items() if isinstance(value, Mapping) else enumerate(value):
-            yield from _iter_strings(inner, (*keys, key))
 
 
 def _ask_for_files(record: CodeRecord) -> Iterator[str]:

@@ -27,6 +27,7 @@ from ripieno.orchestrator.controller.script_loans import Division, divide_run
 from ripieno.orchestrator.controller.submission_service import SubmissionService
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
+from ripieno.orchestrator.engine.storage.withheld_values import hide_values
 from ripieno.orchestrator.runs.client.errors import Refused
 from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES, DesiredState, Status
 from ripieno.orchestrator.spec import Spec
@@ -131,7 +132,7 @@ class AttachmentService(SubmissionService):
         now_s = time.time()
         return Entry(
             run=_name_run(request, spec, caller, script),
-            spec=data,
+            spec=hide_values(data),
             cwd=script.cwd if script else "",
             folder=script.folder if script else "",
             submitted_s=now_s,

@@ -23,6 +23,7 @@ from ripieno.orchestrator.controller.run_submission import (
     get_private_directory,
     get_submission_path,
     get_submitted_code,
+    reveal_secrets,
 )
 from ripieno.orchestrator.controller.uploaded_code_store import NAME, PACKAGES, Packages
 from ripieno.orchestrator.engine.storage.private_working_directory import UNPACKED, PrivateDirectory
@@ -73,7 +74,7 @@ def _load_graph(queue: Queue) -> RunGraph:
 
     def read(name: str) -> KnownRun | None:
         entry = queue.find(name)
-        return None if entry is None else describe(entry)
+        return None if entry is None else describe(reveal_secrets(queue.folder, entry))
 
     unfinished = {entry.run: describe(entry) for entry in queue.open()}
     return RunGraph(queue.state, queue.folder / INDEX_FILE, Submissions(queue.list_directories(), unfinished, read))

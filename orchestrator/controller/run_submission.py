@@ -23,12 +23,18 @@ from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES
 from ripieno.orchestrator.engine.storage.code_copies import add_version, copy_folders, find_latest_version
 from ripieno.orchestrator.engine.storage.git_status import COMMIT_ENV
 from ripieno.orchestrator.engine.storage.private_working_directory import UNPACKED, PrivateDirectory
-from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.run_folder import SUBMISSIONS, RunFolder
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, write_durably
+from ripieno.orchestrator.engine.storage.withheld_values import (
+    Keys,
+    find_secrets,
+    hide_values,
+    insert_values,
+)
 from ripieno.orchestrator.runs.client.errors import Refused
 from ripieno.orchestrator.runs.client.run_status import Status
 from ripieno.orchestrator.runs.preflight.resume_overrides import drop_changeable
-from ripieno.orchestrator.runs.replay.stored_run_reader import Resubmission
+from ripieno.orchestrator.runs.replay.stored_run_reader import Resubmission, save_resubmission
 from ripieno.orchestrator.runtime.environment.secrets import SECRETS_FILE_ENV
 from ripieno.orchestrator.runtime.user_code.import_path import list_code_folders, list_script_folders, list_user_folders
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored, upgrade
@@ -41,15 +47,37 @@ _name_locks = [Lock() for _ in range(64)]
 
 
 class Submission(msgspec.Struct, frozen=True):
-    """A submission's data besides the spec and the code. `commit` is as `get_git_commit` returns it."""
+    """A submission's data besides the spec and the code.
+
+    Attributes:
+        commit: As `get_git_commit` returns it.
+        secrets: The values of `environment.secrets`.
+        withheld: The spec's own secrets, with all `env_vars` of a Ray job; see `withheld_values`.
+    """
 
     commit: str = ""
     secrets: Mapping[str, str] = {}
+    withheld: tuple[tuple[Keys, str], ...] = ()
 
 
 def get_submission_path(folder: Path, run: str) -> Path:
     """Return the file of a run's `Submission` in the controller's folder. It exists only if that is not empty."""
-    return folder / "submissions" / f"{run}.json"
+    return folder / SUBMISSIONS / f"{run}.json"
+
+
+def reveal_secrets(folder: Path, entry: Entry) -> Entry:
+    """Return an entry of the queue with the secrets of its spec, as far as they can be read."""
+    with suppress(OSError):  # its next start reports that
+        withheld = _read_submission(folder, entry.run).withheld
+        return msgspec.structs.replace(entry, spec=insert_values(entry.spec, dict(withheld)))
+    return entry
+
+
+def withhold_secrets(folder: Path, run: str, spec: Mapping[str, Any], submission: Submission | None = None) -> Any:
+    """Store the secrets of a spec with the run's submission, or with a new one, and return the spec for the queue."""
+    submission = submission or _read_submission(folder, run)
+    _write_submission(folder, run, msgspec.structs.replace(submission, withheld=(*find_secrets(spec).items(),)))
+    return hide_values(spec)
 
 
 class CodeFolders(NamedTuple):
@@ -145,7 +173,8 @@ def submit(
         Refused: The code or environment differs, and the run is active or done.
     """
     changes = {} if known is None else plan_changes(queue, known, entry)
-    _write_submission(queue.folder, entry.run, submission)
+    spec = entry.spec if known is None else changes.get("spec", reveal_secrets(queue.folder, known).spec)
+    stored = withhold_secrets(queue.folder, entry.run, spec, submission)
     files = RunFolder(queue.state / entry.run)
     if known is None or (changes and not files.journal.exists()):
         get_private_directory(queue.folder, entry.run).remove()
@@ -154,17 +183,17 @@ def submit(
         folders = prepare_code(queue.folder, msgspec.structs.replace(known, **changes))
         release_code(queue.folder, entry.run)
         code = Resubmission(folders.cwd, folders.spec_folder, entry.spec.get("environment", {}))
-        write_durably(files.resubmission, [msgspec.json.encode(code)])
+        save_resubmission(files, code)
     if known is None or known.is_idle:
         copy_submitted_code(queue.folder, entry if known is None else msgspec.structs.replace(known, **changes), read)
-    if changes:
-        queue.change(entry.run, **changes)
-    queue.add(entry)
+    if known is not None and (changes or stored != known.spec):
+        queue.change(entry.run, **changes | {"spec": stored})
+    queue.add(msgspec.structs.replace(entry, spec=stored))
 
 
 def plan_changes(queue: Queue, known: Entry, new: Entry) -> dict[str, Any]:
     """Return the fields that a resubmission changes. Raises as `submit`."""
-    is_idle = known.is_idle
+    known, is_idle = reveal_secrets(queue.folder, known), known.is_idle
     code: dict[str, Any] = {"spec": new.spec, "cwd": new.cwd, "folder": new.folder}
     if is_idle and not RunFolder(queue.state / known.run).journal.exists():  # e.g. it failed preflight
         code |= {"after": new.after, "is_blocked": new.is_blocked}
@@ -238,18 +267,20 @@ def make_secrets_environment(folder: Path, run: str) -> Mapping[str, str]:
 
 
 def copy_submission(folder: Path, source: str, target: str) -> None:
-    """Give a run that the controller itself queues the secrets and the code of another. Raises OSError."""
+    """Give a run that the controller itself queues the `environment` and the code of another. Raises OSError."""
     code = get_submitted_code(folder, source)
     if (version := find_latest_version(code)) is not None:
         add_version(CodeCopy.read(version), get_submitted_code(folder, target), [code])
-    _write_submission(folder, target, _read_submission(folder, source))
+    submission = _read_submission(folder, source)
+    withheld = tuple((keys, value) for keys, value in submission.withheld if keys[0] == "environment")
+    _write_submission(folder, target, msgspec.structs.replace(submission, withheld=withheld))
 
 
 def _write_submission(folder: Path, run: str, submission: Submission) -> None:
     file = get_submission_path(folder, run)
     if submission == Submission():
         file.unlink(missing_ok=True)
-    else:
+    elif not file.exists() or file.read_bytes() != msgspec.json.encode(submission):  # a running engine may read it
         with private_files():
             file.parent.mkdir(mode=0o700, exist_ok=True)
             write_durably(file, [msgspec.json.encode(submission)])

@@ -38,7 +38,9 @@ from ripieno.orchestrator.controller.run_submission import (
     plan_changes,
     read_project,
     require_same_unit,
+    reveal_secrets,
     submit,
+    withhold_secrets,
 )
 from ripieno.orchestrator.controller.uploaded_code_store import Packages
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
@@ -83,7 +85,7 @@ class SubmissionService(GuardedService):
         if sum(map(len, request.overrides)) > MAX_OVERRIDE_CHARS:
             raise Refused(f"the overrides have more than {MAX_OVERRIDE_CHARS:,} characters; submit a new run instead")
         with lock_name(request.run):
-            entry = self._get_entry(request.run)
+            entry = reveal_secrets(self._queue.folder, self._get_entry(request.run))
             self._require_owner(entry, caller)
             require_own_engine(entry)
             if not entry.is_idle:
@@ -96,7 +98,8 @@ class SubmissionService(GuardedService):
             data, spec = self._parse_spec(json.dumps(changed, default=str).encode(), None)
             demand = self._admit_demand(spec, caller.user, entry.account)
             require_same_unit(entry, demand)
-            self._queue.change(entry.run, spec=data, **demand._asdict())
+            stored = withhold_secrets(self._queue.folder, entry.run, data)
+            self._queue.change(entry.run, spec=stored, **demand._asdict())
         return self._describer.describe(self._get_entry(request.run))
 
     def _submit(self, requests: Sequence[pb.SubmitRequest], caller: Caller) -> list[Entry]:
@@ -134,7 +137,7 @@ class SubmissionService(GuardedService):
             if RunFolder(self._queue.state / known.run).journal.exists():
                 return structs.replace(entry, after=known.after)
         parents = find_parents(entry, submitted, self._queue)
-        if known is not None and is_same_spec(known.spec, entry.spec):
+        if known is not None and is_same_spec(reveal_secrets(self._queue.folder, known).spec, entry.spec):
             parents = tuple(dict.fromkeys([*known.after, *parents]))
         return structs.replace(entry, after=parents, is_blocked=bool(parents))
 

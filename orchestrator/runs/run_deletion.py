@@ -36,6 +36,7 @@ from ripieno.orchestrator.engine.storage.run_folder import (
 from ripieno.orchestrator.engine.storage.run_index import INDEX_FILE, RunFacts, Stamp, load_index, save_index, scan_runs
 from ripieno.orchestrator.engine.storage.run_lookup import LAST
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
+from ripieno.orchestrator.engine.storage.withheld_values import load_spec
 from ripieno.orchestrator.runs.location.mlflow_settings import list_exported_uris
 from ripieno.orchestrator.runs.replay.run_status import find_engine, is_held_elsewhere
 from ripieno.orchestrator.runtime.result_files.run_id_file import list_identities
@@ -357,7 +358,7 @@ def _find_reachable(roots: Iterable[str], list_next: Callable[[str], Iterable[st
 def _read_run(files: RunFolder) -> KnownRun:
     spec = None
     with suppress(OSError, ValueError, RecursionError):
-        spec = json.loads(files.spec.read_bytes())
+        spec = load_spec(files.spec)
     live = find_engine(files) is not None or is_held_elsewhere(files)
     return KnownRun(spec if isinstance(spec, dict) else {}, live, Path.cwd())
 

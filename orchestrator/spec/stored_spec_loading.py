@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from ripieno._shared.behaviors import BEHAVIOR, FIRST_BEHAVIOR
+from ripieno.orchestrator.engine.storage.withheld_values import load_spec
 from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.search_section import EARLIER_DEFAULT_METHOD, Method
 from ripieno.orchestrator.spec.top_level_schema import Spec
@@ -68,7 +68,7 @@ def read_stored(file: Path) -> Spec:
         OSError: The file cannot be read.
         ValueError: See `parse_stored`.
     """
-    return parse_stored(json.loads(file.read_bytes()))
+    return parse_stored(load_spec(file))
 
 
 def load(file: Path) -> Spec:

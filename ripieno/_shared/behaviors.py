@@ -459,3 +459,8 @@ converts_merge_sources = _since(8)
 
 restores_target_units = _since(8)
 """Predictions of a table's model have the units of its last column, and are refused if they would skip a transform."""
+
+# -- Version 8: secrets ------------------------------------------------------------------------------------------------
+
+refers_to_secrets = _since(8)
+"""A secret among the arguments of user code is refused, and a run's spec, journal and queue entry lack all others."""

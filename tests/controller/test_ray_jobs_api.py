@@ -23,6 +23,9 @@ from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_
 from ripieno.orchestrator.controller.ray_jobs_api import http_server
 from ripieno.orchestrator.controller.run_deletion import DAY_S, PackageSweep
 from ripieno.orchestrator.controller.run_queue import Queue
+from ripieno.orchestrator.controller.run_submission import reveal_secrets
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.withheld_values import SecretsMissing, insert_submitted
 from ripieno.orchestrator.runs.client.credentials_file import FILE, Access
 from ripieno.orchestrator.runs.client.errors import Refused
 from ripieno.orchestrator.runs.client.script_access import make_script_token
@@ -169,6 +172,44 @@ def test_another_user_sees_no_secret_of_a_job_and_cannot_change_it(cluster, api)
         ("ann", False),
         *[("ben", True)] * 2,
     ]
+
+
+def test_a_jobs_variables_are_stored_only_with_its_submission(cluster, api):
+    variables = {"env_vars": {"UNMARKED": "made-up-variable", "EMPTY": ""}}
+    job = api.ann.submit_job(entrypoint="python a.py --hf_token=made-up-option", runtime_env=variables)
+    cluster.settle()
+    files = RunFolder(cluster.queue.state / job)
+    stored = {file for file in files.state.rglob("*") if file.is_file() and b"made-up" in file.read_bytes()}
+    assert stored == {files.submission}
+    spec = cluster.queue.get(job).spec
+    assert [*spec["command"]["ray"]["runtime_env"]["env_vars"]] == ["UNMARKED", "EMPTY"]
+    assert insert_submitted(files, spec)["command"]["ray"]["runtime_env"] == variables
+    files.submission.unlink()
+    with pytest.raises(SecretsMissing, match="UNMARKED"):
+        insert_submitted(files, spec)
+
+
+def test_specs_that_differ_only_in_a_hidden_value_are_different_runs(cluster, api):
+    def submit(value):
+        api.operator.submit({"command": ["a", "--caption_key", value]}, name="one")
+
+    submit("title")
+    submit("title")
+    with pytest.raises(Refused, match="different spec"):
+        submit("caption")
+    assert reveal_secrets(cluster.queue.folder, cluster.queue.get("one")).spec["command"]["args"][2] == "title"
+
+
+def test_an_entry_of_an_earlier_release_keeps_the_secrets_in_its_spec(cluster, api):
+    spec = {"command": ["a", "--hf_token=made-up-option"]}
+    api.operator.submit(spec, name="old")
+    files = RunFolder(cluster.queue.state / "old")
+    earlier = insert_submitted(files, cluster.queue.get("old").spec) | {"behavior": 7}
+    cluster.queue.change("old", spec=earlier)
+    files.submission.unlink()
+    assert insert_submitted(files, cluster.queue.get("old").spec) == earlier
+    api.operator.submit(spec, name="old")
+    assert insert_submitted(files, cluster.queue.get("old").spec) == earlier
 
 
 def test_only_a_users_own_valid_token_submits(cluster, api):

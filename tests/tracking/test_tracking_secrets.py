@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
@@ -11,13 +10,15 @@ from structlog.testing import capture_logs
 from ripieno.orchestrator.runs.lifecycle import final_status_reporting
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.lifecycle.run_plan_preview import plan_run
+from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 from tests.support.digits_runs import digits_spec, open_inline_pool
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("forked_writers")]
 
 
-def test_a_password_is_stored_only_in_the_spec_and_the_journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_password_is_stored_once_and_apart_from_the_spec(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(final_status_reporting, "TRACKER_TIMEOUT_S", 15.0)
     spec = digits_spec(tmp_path, epochs=0.1)
     tracking = spec.tracking.model_copy(update={"enabled": True, "uri": "http://me:secret@127.0.0.1:1"})
@@ -31,5 +32,9 @@ def test_a_password_is_stored_only_in_the_spec_and_the_journal(tmp_path: Path, m
     assert "secret" not in str(logs)
     assert "attempt_failed" in (outcome.folder / "tracking.log").read_text()
     telling = {file for file in outcome.folder.rglob("*") if file.is_file() and b"secret" in file.read_bytes()}
-    assert telling <= {outcome.folder / "spec.json", *(outcome.folder / "journal").iterdir()}
-    assert json.loads((outcome.folder / "spec.json").read_text())["tracking"]["uri"] == "http://me:secret@127.0.0.1:1"
+    assert telling == {outcome.folder / "withheld.json"}
+    assert (
+        read_run(outcome.folder).spec.tracking.uri
+        == read_stored(outcome.folder / "spec.json").tracking.uri
+        == tracking.uri
+    )

@@ -12,6 +12,8 @@ from torch import nn
 from torch.utils.data import Dataset
 
 from ripieno._shared.run_logging.data_files import reading_data
+from ripieno._shared.secret_references import resolve_references
+from ripieno.trainers.errors import SecretUnset
 from ripieno.trainers.rng_seeding import save_rngs, seed_shared_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.task_base_class import Task
@@ -34,16 +36,23 @@ def load_split(task: Task, split: Split, device: torch.device = CPU) -> Dataset[
 
 
 def call_model(task: Task, arguments: Mapping[str, Any]) -> nn.Module:
-    """Call `Task.model`, such that it sees the run's splits.
+    """Call `Task.model`, such that it sees the run's splits, with the values of the secrets that its arguments name.
 
     Its calls of `Task.data` are seeded. If it is the first to fill an attribute of the task, as a `cached_property`
     with a `random_split` does, `Task.data` fills that instead and the model is built again.
+
+    Raises:
+        SecretUnset: The environment lacks such a secret.
     """
+    try:
+        resolved = resolve_references(dict(arguments))
+    except KeyError as error:
+        raise SecretUnset(*error.args) from None
     if task._compute.splits.seed is None or "data" in vars(task):
-        return task.model(**arguments)
+        return task.model(**resolved)
     before, restore_rngs = dict(vars(task)), save_rngs(CPU)
     with _seed_own_calls(task):
-        model = task.model(**arguments)
+        model = task.model(**resolved)
     filled = [name for name, value in vars(task).items() if before.get(name) is not value]
     if HAS_LOADED in before or not (filled := [name for name in filled if _may_hold_data(task, name)]):
         return model

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from ripieno.orchestrator.controller.run_queue import Entry
+from ripieno.orchestrator.controller.run_submission import reveal_secrets
 from ripieno.orchestrator.engine.storage.stdout_log_files import OutputReader
 from ripieno.orchestrator.engine.storage.uris import redact_spec
 from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES, Status
@@ -28,7 +29,7 @@ def get_submission_id(entry: Entry) -> str:
 
 def describe_job(folder: Path, entry: Entry, *, is_own: bool) -> dict[str, Any]:
     """Return Ray's `JobDetails`. Others do not see the runtime environment, where users put their secrets."""
-    command = entry.spec["command"]
+    command = (reveal_secrets(folder, entry) if is_own else entry).spec["command"]
     shown = command if is_own else redact_spec({**command, "ray": {**command["ray"], "runtime_env": {}}})
     assert isinstance(shown, dict)
     arguments, options = shown["args"], shown["ray"]

@@ -18,6 +18,7 @@ import structlog
 
 from ripieno._shared.atomic_folder_write import write_folder_atomically
 from ripieno._shared.code_importer import COPY_SUFFIX, MANIFEST, CodeCopy, CopiedFolder, SourceFiles
+from ripieno.cluster.text_sanitizing import hide_secrets, list_code_secrets, list_uri_secrets
 from ripieno.cluster.zip_archives import FileContent, open_archive, read_content, read_member, zip_contents
 from ripieno.orchestrator.engine.storage.git_status import (
     COMMIT_ENV,
@@ -108,22 +109,29 @@ def read_copy(copy: Path, *, verify: bool = True) -> CodeCopy:
 
 
 def remove_private_files(copy: CodeCopy) -> CodeCopy:
-    """Return a copy without the files that Git ignores, and without the credentials in files other than Python's."""
+    """Return a copy without the files that Git ignores and the Python files with secrets. The others' are hidden."""
     folders, archives = [], {}
     for folder in copy.folders:
-        archive = copy.archives[folder.sha256]
+        archive, private = copy.archives[folder.sha256], list[str]()
         if Path(folder.path).parent.name != SCRIPT_TASKS:  # a script's task exists nowhere else
             with open_archive(archive) as opened:
                 contents = {info.filename: read_member(opened, info) for info in opened.infolist()}
+            public = {name: content for name, content in contents.items() if name not in folder.ignored}
+            private = [name for name, content in public.items() if name.endswith(".py") and _has_secret(content.data)]
             shared = {
                 name: content if name.endswith(".py") else content._replace(data=redact_source(name, content.data))
-                for name, content in contents.items()
-                if name not in folder.ignored
+                for name, content in public.items()
+                if name not in private
             }
             archive = archive if shared == contents else zip_contents(shared.items(), ZIP_STORED)
-        folders.append(folder._replace(sha256=sha256(archive).hexdigest()))
+        folders.append(folder._replace(sha256=sha256(archive).hexdigest(), ignored=(*folder.ignored, *private)))
         archives[folders[-1].sha256] = archive
     return CodeCopy(tuple(folders), archives)
+
+
+def _has_secret(code: bytes) -> bool:
+    text = code.decode(errors="replace")
+    return bool(list_code_secrets(text) or list_uri_secrets(text) or hide_secrets(text) != text)
 
 
 def list_withheld_files(copy: CodeCopy, names: Iterable[str]) -> list[str]:

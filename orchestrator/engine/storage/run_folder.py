@@ -15,6 +15,7 @@ from ripieno.orchestrator.engine.storage.uris import is_object_store, join_uri, 
 RUN_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 """Pattern of valid run names."""
 
+CONTROLLER_FOLDER, SUBMISSIONS = "controller", "submissions"
 STAGE_NAME_PATTERN = re.compile(r"(?P<chain>.+)\.[0-9]+-[a-z]+")
 """Pattern of the names that a chain gives its stages."""
 
@@ -57,8 +58,13 @@ class RunFolder:
 
     @property
     def withheld(self) -> Path:
-        """The secrets that the journal of a restored run lacks; see `withheld_values`."""
+        """The secrets that the run's spec and journal lack; see `withheld_values`."""
         return self.path / "withheld.json"
+
+    @property
+    def submission(self) -> Path:
+        """The file in which the state folder's controller has the secrets of a submitted run."""
+        return self.state / CONTROLLER_FOLDER / SUBMISSIONS / f"{self.run}.json"
 
     @property
     def code(self) -> Path:

@@ -20,7 +20,7 @@ def redact_credentials(text: str) -> str:
 
 
 def redact_source(name: str, content: bytes) -> bytes:
-    """Like `redact_credentials` for a source file. A Python file keeps its names' values, which are mostly code."""
+    """Like `redact_credentials` for a source file. In a Python file, only strings and comments change."""
     text = content.decode(errors="surrogateescape")
     return (redact_code if name.endswith(".py") else redact)(text).encode(errors="surrogateescape")
 

@@ -10,12 +10,13 @@ from typing import Self
 
 import msgspec
 
+from ripieno.orchestrator.engine.storage.run_folder import CONTROLLER_FOLDER
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, read_file, write_durably
 from ripieno.orchestrator.engine.storage.uris import require_path
 from ripieno.orchestrator.errors import BadInput
 from ripieno.trainers.yaml_reader import MAX_BYTES
 
-FOLDER = "controller"
+FOLDER = CONTROLLER_FOLDER
 """The controller's subfolder of a state folder. It exists once a controller has run there."""
 
 TEMPORARY_LOCK = "temporary.lock"

@@ -38,7 +38,7 @@ bit-exact results, its behavior version and its splits.
 
 STARTUP_FILES = frozenset(
     {"spec.json", "spec.json.tmp", "code", "journal", "kept", "snapshots", "values", "resubmission.json", "backup.json"}
-    | {".spilled", "trained_samples.json", "trained_samples.json.tmp"}
+    | {".spilled", "trained_samples.json", "trained_samples.json.tmp", "withheld.json", "withheld.json.tmp"}
 )
 """Files that a run folder may contain before the first journal record is written."""
 

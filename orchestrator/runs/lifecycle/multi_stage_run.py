@@ -13,6 +13,7 @@ from ripieno.orchestrator.engine.journal.records import Ended, Started
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
+from ripieno.orchestrator.engine.storage.withheld_values import hide_values
 from ripieno.orchestrator.runs.lifecycle.existing_run_detection import clean_up_failed_start
 from ripieno.orchestrator.runs.lifecycle.final_status_reporting import TRACKER_TIMEOUT_S
 from ripieno.orchestrator.runs.lifecycle.last_run_lookup import resolve_last
@@ -72,7 +73,7 @@ def run_chain(
     with clean_up_failed_start(files), closing(FileJournal(files.journal, files.run)) as journal, keep_new_code(files):
         started = build_start_record(spec, files.run)
         with back_up_run(spec, files, journal) as backup:
-            journal.append(started)
+            journal.append(started._replace(spec=hide_values(started.spec)))
             journal.sync()
             backup.request()
             return _run_stages(spec, files, started, journal, do, fork_server)

@@ -73,16 +73,16 @@ def back_up_run(
     """Hold the run's lease in its storage, and upload on request. Exiting waits for a last upload.
 
     Raises:
-        SecretsMissing: The run was restored without them.
+        SecretsMissing: The run was restored or moved without them.
         RunHeldInStorage: Another engine has the run.
         CopyConflict: The storage has journal records that this folder lacks.
         StorageUnavailable: The storage failed at the start.
         BackupIncomplete: The storage failed at the end.
     """
+    require_values(files, spec.model_dump(mode="json"), files.run.rpartition(".")[0] if is_stage else files.run)
     if not (uri := spec.storage):
         yield Backup()
         return
-    require_values(files, spec.model_dump(mode="json"), files.run.rpartition(".")[0] if is_stage else files.run)
     record, location = read_backup_record(files), f"{socket.gethostname()}:{files.path}"
     ended = record.lease if record.location == location else ""  # its holder had the journal lock that we now have
     wait_s = OUTAGE_S if is_stage else 0.0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import platform
 import secrets
 from datetime import UTC, datetime
@@ -16,8 +17,8 @@ from ripieno.orchestrator.engine.journal.code_version import get_code_version
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.journal.records import Ended, Record, Started
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
+from ripieno.orchestrator.engine.storage.withheld_values import save_spec
 from ripieno.orchestrator.errors import RunExists, RunExistsInStorage
 from ripieno.orchestrator.runs.lifecycle.existing_run_detection import clean_up_failed_start, has_started
 from ripieno.orchestrator.runs.replay.restore_backup import has_backup
@@ -48,7 +49,7 @@ def create_run_folder(spec: Spec, name: str | None, *, is_stage: bool = False) -
     except FileExistsError:  # created concurrently
         raise RunExists(files.run, str(files.path)) from None
     with clean_up_failed_start(files):
-        write_durably(files.spec, [spec.model_dump_json(indent=2).encode(), b"\n"])
+        save_spec(files, json.loads(spec.model_dump_json()))
         save_trained_samples(spec, files)
     return files
 

@@ -23,6 +23,7 @@ from ripieno.orchestrator.engine.journal.records import Ended, Record, Resumed
 from ripieno.orchestrator.engine.storage.file_store import Storage
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder, get_shared_memory_path, locate_part
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files
+from ripieno.orchestrator.engine.storage.withheld_values import hide_values
 from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import find_live_refs, find_root_refs
 from ripieno.orchestrator.engine.worker_pools.command_hang_detection import HangDetector
 from ripieno.orchestrator.engine.worker_pools.export_storage import ExportStorage
@@ -185,7 +186,7 @@ def start(
             open_run(files, spec, started, journal, backup) as run,
         ):
             checksums = run.store_inputs()
-            journal.append(started._replace(given=run.values.checksums(checksums)))
+            journal.append(started._replace(spec=hide_values(started.spec), given=run.values.checksums(checksums)))
             journal.sync()
             return _run_to_outcome(
                 run,

@@ -9,6 +9,7 @@ from ripieno.orchestrator.spec.multi_stage_specs import resolve_stage
 from ripieno.orchestrator.spec.top_level_schema import VERBS, Spec
 from ripieno.orchestrator.spec.validation.multi_stage_rules import validate_chain, validate_previous
 from ripieno.orchestrator.spec.validation.performance_options import validate_compute
+from ripieno.orchestrator.spec.validation.secret_rules import validate_secrets
 from ripieno.orchestrator.spec.validation.shared_section_rules import (
     locate_max_workers,
     validate_environment,
@@ -33,6 +34,7 @@ def validate_spec(spec: Spec) -> Iterator[Violation]:
     if len(spec.given) != 1:
         yield _reject_verbs(spec)
         return
+    yield from validate_secrets(spec)
     yield from validate_workers(spec)
     n, workers = spec.section.max_worker_count, locate_max_workers(spec)
     if spec.inject.slow is not None and (slow := spec.inject.slow.worker) >= n:

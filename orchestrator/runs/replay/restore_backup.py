@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory, mkdtemp
 
-import msgspec
 import structlog
 
 from ripieno._shared.warning_kinds import Warn
@@ -22,9 +21,9 @@ from ripieno.orchestrator.engine.storage.run_folder import AUTOSAVE_PART, LEASES
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, sync_folder, write_durably
 from ripieno.orchestrator.engine.storage.storage_lease import StorageLease
 from ripieno.orchestrator.engine.storage.uris import is_object_store, join_uri, redact_credentials
-from ripieno.orchestrator.engine.storage.withheld_values import load_withheld, supply_values
+from ripieno.orchestrator.engine.storage.withheld_values import is_same_storage, load_withheld, save_spec, supply_values
 from ripieno.orchestrator.errors import BadInput, CopyConflict, JournalDamaged, RunExists
-from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, Resubmission, read_run
+from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, Resubmission, read_run, save_resubmission
 from ripieno.orchestrator.runtime.user_code.kept_code import describe_withheld_files
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names, preview_stage
@@ -89,7 +88,7 @@ def fetch_run(storage: str, run: str, state: Path, *, whole: bool = True) -> tup
             with suppress(CodeDamaged):  # reported where the code is needed
                 if withheld := describe_withheld_files(read_copy(version), restored.started):
                     Warn.REFUSED.emit("code_withheld", run=run, reason=withheld)
-        write_durably(files.spec, [spec.model_dump_json(indent=2).encode(), b"\n"])
+        save_spec(files, spec.model_dump(mode="json"))
         write_durably(files.backup, [b"{}"])
         for stage in _list_stages(spec, run) if whole else ():
             if not (state / stage).exists() and has_backup(storage, stage):
@@ -119,15 +118,21 @@ def restore_if_newer(spec: Spec, run: str, spec_folder: Path) -> None:
     for name in (run, *_list_stages(spec, run)):
         retry_storage(spec.storage, partial(_restore_folder, spec.storage, RunFolder(state / name)))
     files = RunFolder(state / run)
-    for number, name in enumerate((run, *_list_stages(spec, run)), start=-1):
-        if load_withheld(part := RunFolder(state / name)):
-            given = spec if part == files else preview_stage(spec, number)
-            supply_values(part, read_run(part.path).started.spec, given.model_dump(mode="json"))
+    supply_secrets(spec, run)
     if (stored := _read_if_started(files)) is None or not _is_in_storage(stored, spec.storage):
         return
     if stored.spec.storage != spec.storage or not Path(stored.started.folder).is_dir():
         moved = Resubmission(str(Path.cwd()), str(spec_folder), spec.environment.model_dump(mode="json"), spec.storage)
-        write_durably(files.resubmission, [msgspec.json.encode(moved)])
+        save_resubmission(files, moved)
+
+
+def supply_secrets(spec: Spec, run: str) -> None:
+    """Give a stored run or chain the secrets of this spec that it lacks."""
+    for number, name in enumerate((run, *_list_stages(spec, run)), start=-1):
+        part = RunFolder(Path(spec.state).resolve() / name)
+        if load_withheld(part) and (stored := _read_if_started(part)):
+            given = spec if name == run else preview_stage(spec, number)
+            supply_values(part, stored.started.spec, given.model_dump(mode="json"))
 
 
 def _restore_folder(storage: str, files: RunFolder) -> None:
@@ -152,10 +157,7 @@ def _restore_folder(storage: str, files: RunFolder) -> None:
 
 
 def _is_in_storage(run: RecordedRun, storage: str) -> bool:
-    """Compare the locations without credentials and options, such as the endpoint, which differ between clusters."""
-    return (
-        len({redact_credentials(uri).partition("?")[0].rstrip("/") for uri in (run.spec.storage or "", storage)}) == 1
-    )
+    return is_same_storage(run.spec.storage or "", storage)
 
 
 def _read_if_started(files: RunFolder) -> RecordedRun | None:

@@ -9,11 +9,19 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from ripieno._shared.behaviors import BEHAVIOR
 from ripieno.orchestrator.engine.journal.reader import JournalReader, list_segments
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.journal.snapshots import Snapshots
-from ripieno.orchestrator.engine.storage.run_folder import SCRIPT_TASKS, RunFolder
-from ripieno.orchestrator.engine.storage.withheld_values import insert_values, load_withheld
+from ripieno.orchestrator.engine.storage.run_folder import SCRIPT_TASKS, STAGE_NAME_PATTERN, RunFolder
+from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
+from ripieno.orchestrator.engine.storage.withheld_values import (
+    find_secrets,
+    hide_values,
+    insert_values,
+    load_withheld,
+    save_withheld,
+)
 from ripieno.orchestrator.errors import JournalDamaged, UnsupportedRelease
 from ripieno.orchestrator.runs.compat.first_release_journal import complete_start_record
 from ripieno.orchestrator.spec import Spec
@@ -43,6 +51,21 @@ class Resubmission(msgspec.Struct, frozen=True):
     spec_folder: str
     environment: Mapping[str, Any]
     storage: str = ""  # another URI of the same storage
+
+
+def save_resubmission(files: RunFolder, new: Resubmission) -> None:
+    """Store a resubmission, with its secrets in place of the earlier ones of the run and its stages."""
+    parts = {"environment": dict(new.environment)} | ({"storage": new.storage} if new.storage else {})
+    spec = {"behavior": BEHAVIOR, **parts}
+    for folder in (files.path, *files.state.glob(f"{files.run}.*-*")):
+        stage = STAGE_NAME_PATTERN.fullmatch(folder.name)
+        if folder == files.path or (stage and stage["chain"] == files.run and RunFolder(folder).spec.exists()):
+            before = load_withheld(RunFolder(folder))
+            after = {keys: value for keys, value in before.items() if keys[0] not in parts} | find_secrets(spec)
+            if before or after:
+                save_withheld(RunFolder(folder), after)
+    hidden = {key: value for key, value in hide_values(spec).items() if key in parts}
+    write_durably(files.resubmission, [msgspec.json.encode(msgspec.structs.replace(new, **hidden))])
 
 
 def read_run(folder: Path) -> RecordedRun:
@@ -88,9 +111,13 @@ def _locate_folder(files: RunFolder, recorded: str) -> Path:
 def _apply_resubmission(run: RecordedRun) -> RecordedRun:
     """Point a run, or a chain's stage, to the code and environment that were submitted last."""
     files, _, started, spec = run
-    file = RunFolder(files.state / (started.parent or files.run)).resubmission
+    submitted = RunFolder(files.state / (started.parent or files.run))
+    file = submitted.resubmission
     try:
-        new = msgspec.json.decode(file.read_bytes(), type=Resubmission)
+        stored = msgspec.json.decode(file.read_bytes(), type=Resubmission)
+        hidden = {"environment": stored.environment, "storage": stored.storage or None}
+        parts = insert_values(hidden, load_withheld(submitted))
+        new = msgspec.structs.replace(stored, environment=parts["environment"], storage=parts["storage"] or "")
         spec = spec.model_copy(update={"environment": Environment.model_validate(new.environment)})
     except FileNotFoundError:
         return run

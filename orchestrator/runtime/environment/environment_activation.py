@@ -6,15 +6,17 @@ import importlib
 import json
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from hashlib import sha256
 from pathlib import Path
+from typing import Any
 
 from ripieno.cluster.forkserver.client import FORK_SERVER_ENV
 from ripieno.cluster.runtime_environment import ENVIRONMENT_ENV, RunEnvironment
 from ripieno.cluster.text_sanitizing import SECRETS_ENV
 from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.storage.withheld_values import list_credentials
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.runtime.environment.package_installation import install_packages
 from ripieno.orchestrator.runtime.environment.secrets import read_secrets
@@ -27,6 +29,10 @@ from ripieno.orchestrator.spec.environment_section import Environment
 
 READ_AT_START = ("PYTHON", "LD_", "LANG", "LC_", "TZ", "TMPDIR", "RAY_", "GRPC_", "RIPIENO_", "ATEN_", "MKL_")
 """Prefixes of the variables that an engine needs before its imports. Workers get all variables before theirs."""
+
+WITH_CREDENTIALS: Mapping[str, Any] = {"behavior": True, "environment": True, "command": True, "search": {"command"}}
+WRITTEN_SECRET = "RIPIENO_SECRET_"
+"""Prefix of the variables by which a run's processes hide the secrets in those parts of its spec."""
 
 
 def activate_environment(
@@ -44,14 +50,16 @@ def activate_environment(
         SecretInvalid, PackagesNotInstalled: Nothing was started.
     """
     environment = spec.environment
-    if environment == Environment():
+    written = list_credentials(spec.model_dump(mode="json", include=WITH_CREDENTIALS))
+    if environment == Environment() and not written:
         return
-    key = sha256(environment.model_dump_json().encode()).hexdigest()[:16]
+    key = sha256((environment.model_dump_json() + "".join(written)).encode()).hexdigest()[:16]
     if RunEnvironment.get_active().key != key:
         names = [name for name in environment.secrets if needs_secrets or os.environ.get(name)]
         variables = {name: v if isinstance(v, str) else json.dumps(v) for name, v in environment.variables.items()}
         variables |= read_secrets(names, spec.model_dump_json(exclude_defaults=True, exclude={"state"}))
-        variables |= {SECRETS_ENV: ",".join(names)} if names else {}
+        hidden = {f"{WRITTEN_SECRET}{number}": value for number, value in enumerate(written)}
+        variables |= hidden | {SECRETS_ENV: ",".join([*names, *hidden])} if names or hidden else {}
         os.environ.update(variables)  # pip may need them
         packages = str(install_packages(environment.packages, state, folder)) if environment.packages else ""
         RunEnvironment(variables, packages, environment.image or "", key).activate()

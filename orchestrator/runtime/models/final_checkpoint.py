@@ -11,6 +11,7 @@ from ripieno.orchestrator.engine.journal.snapshots import Snapshots
 from ripieno.orchestrator.engine.storage.file_store import Storage
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder, locate_part
 from ripieno.orchestrator.engine.storage.run_lookup import NoSuchRun, find_run
+from ripieno.orchestrator.engine.storage.withheld_values import insert_values, load_withheld
 from ripieno.orchestrator.engine.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.errors import ValueMissing
 from ripieno.orchestrator.runtime.models.model_reference_resolution import SourceMissing
@@ -63,7 +64,7 @@ def load_final_checkpoint(run: str, state: Path) -> FinalCheckpoint:
         raise SourceMissing(run, f"cannot be found: {error}") from error
     journal = JournalReader(files.journal, files.run)
     started = journal.started()
-    spec: Any = started.spec if started else {}
+    spec: Any = insert_values(started.spec, load_withheld(files)) if started else {}
     if spec.get("train") is None:
         raise SourceMissing(run, "is not a training run")
     point = next(Snapshots(files.snapshots).points(journal))

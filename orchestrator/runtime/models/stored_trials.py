@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pkgutil import resolve_name
@@ -12,6 +11,7 @@ import msgspec
 
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.trial_log import TrialUpdate, read_trial_log
+from ripieno.orchestrator.engine.storage.withheld_values import load_spec
 from ripieno.orchestrator.runtime.models.trial_table_rows import TRIALS, TrialRow, build_trial_table
 from ripieno.orchestrator.runtime.summary.model_hash_verification import read_end_record
 from ripieno.orchestrator.runtime.verb_operations import RECOVER_TRIAL_LOG
@@ -82,7 +82,7 @@ def read_stored_trials(files: RunFolder) -> StoredTrials:
 
 def read_search_spec(files: RunFolder) -> Spec:
     """Read a run's spec. A searcher that is not installed here is left out. Raises OSError or ValueError."""
-    stored = json.loads(files.spec.read_bytes())
+    stored = load_spec(files.spec)
     try:
         return parse_stored(stored)
     except ValueError:

@@ -171,8 +171,8 @@ def describe_withheld_files(copy: CodeCopy, started: Started) -> str:
     if not (withheld := list_withheld_files(copy, (name for name, _ in started.sources))):
         return ""
     return (
-        f"the task imports {name_files(withheld, started.folder)}, which the backup lacks because Git ignores it. "
-        "Resume or load the run in a folder that has the whole project"
+        f"the task imports {name_files(withheld, started.folder)}, which the backup lacks because Git ignores it or "
+        "it has a secret. Resume or load the run in a folder that has the whole project"
     )
 
 

@@ -41,7 +41,7 @@ from ripieno.orchestrator.scripts.launch.environment import (
     build_environments,
 )
 from ripieno.orchestrator.scripts.launch.loopback_store import BIND_NOTICE, host_store
-from ripieno.orchestrator.scripts.launch.ray_job_settings import HeadAccess, RayNode, write_node_command
+from ripieno.orchestrator.scripts.launch.ray_job_settings import NODE_VARIABLE, HeadAccess, RayNode, make_node_command
 from ripieno.orchestrator.scripts.launch.replacements import has_trained
 from ripieno.orchestrator.scripts.launch.returned_outputs import OutputSender
 from ripieno.orchestrator.scripts.launch.working_folder import Launch, prepare_launch
@@ -276,8 +276,10 @@ class _RankStarts:
     def __init__(self, node: NodeProcesses, settings: CommandSettings, stack: ExitStack, launch: Launch) -> None:
         self.arguments = launch.arguments
         if settings.ray is not None:
-            ray_node = _describe_ray_node(settings, launch.arguments, node.start, node.address)
-            self.arguments = write_node_command(ray_node, stack.enter_context(make_scratch_folder()))
+            ray_node = msgspec.json.encode(_describe_ray_node(settings, launch.arguments, node.start, node.address))
+            variables = {**settings.variables, NODE_VARIABLE: ray_node.decode()}
+            settings = msgspec.structs.replace(settings, variables=variables)
+            self.arguments = make_node_command("run")
         self._launch = launch
         self.tokens: dict[int, str] = {}
         self.given_up: list[int] = []

@@ -9,6 +9,9 @@ from typing import Any
 
 import msgspec
 
+NODE_VARIABLE = "RIPIENO_RAY_JOB_NODE"
+"""Environment variable with a `RayNode`, which has the job's token and `env_vars`, and is therefore in no file."""
+
 PROGRAM = (
     "import sys; sys.path.append(sys.argv[1]); "  # a node may have Ripieno only from the run's upload
     "from ripieno.orchestrator.scripts.ray_jobs.node_program import main; main(*sys.argv[2:])"
@@ -70,14 +73,6 @@ class RayNode(msgspec.Struct, frozen=True):
     @property
     def is_head(self) -> bool:
         return self.number == 0 and not self.is_added
-
-
-def write_node_command(node: RayNode, folder: Path) -> list[str]:
-    """Write a node's settings to a private folder, and return the command that runs the node."""
-    file = folder / "ray-node.json"
-    file.touch(0o600)
-    file.write_bytes(msgspec.json.encode(node))
-    return make_node_command("run", str(file))
 
 
 def make_node_command(*arguments: str) -> list[str]:

@@ -5,14 +5,13 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from pathlib import Path
 from threading import Event
 
 import msgspec
 
 from ripieno.cluster.launchers.ray_connection import make_ray_folder
 from ripieno.cluster.launchers.ray_queries import reload_ray_settings, run_joining_node
-from ripieno.orchestrator.scripts.launch.ray_job_settings import RayNode
+from ripieno.orchestrator.scripts.launch.ray_job_settings import NODE_VARIABLE, RayNode
 from ripieno.orchestrator.scripts.ray_jobs.further_node import run_further_node
 from ripieno.orchestrator.scripts.ray_jobs.job_head import run_head
 from ripieno.orchestrator.scripts.ray_jobs.node_environment import build_environment, is_loopback
@@ -20,7 +19,7 @@ from ripieno.orchestrator.scripts.ray_jobs.ray_start import RayFailed, Stopped
 
 
 def main(action: str, *arguments: str) -> None:
-    """Take `run FILE`, or `join FOLDER loopback|network OPTION…` to be the `ray start` of a further node."""
+    """Take `run`, or `join FOLDER loopback|network OPTION…` to be the `ray start` of a further node."""
     if action == "join":
         folder, mode, *options = arguments
         run_joining_node(options, folder, loopback=mode == "loopback")
@@ -28,7 +27,7 @@ def main(action: str, *arguments: str) -> None:
     stop = Event()
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
     try:
-        code = _run_node(msgspec.json.decode(Path(arguments[0]).read_bytes(), type=RayNode), stop)
+        code = _run_node(msgspec.json.decode(os.environ.pop(NODE_VARIABLE), type=RayNode), stop)
     except Stopped:
         code = 128 + signal.SIGTERM
     except RayFailed as failure:

@@ -28,6 +28,7 @@ from torch.utils.data import (
 )
 
 from ripieno._shared import behaviors
+from ripieno._shared.secret_references import resolve_references, restore_references
 from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.rng_seeding import seed_shared_rngs
 from ripieno.trainers.tasks.configured_optimizer import Configured, Length
@@ -87,7 +88,7 @@ class LightningTask(Task):
         """
         module: Any = self.module(**arguments)
         self._require_supported(module)
-        vars(module)["_ripieno_arguments"] = arguments
+        vars(module)["_ripieno_arguments"] = restore_references(arguments)
         if any(overrides(module, name) for name in ("prepare_data", "setup", "configure_model")):
             with seed_shared_rngs(torch.initial_seed(), torch.device("cpu")):  # a stored run without a data seed
                 _ = self._datamodule
@@ -241,7 +242,7 @@ class LightningTask(Task):
         if logged_metrics.RECORDS not in figures:
             return {}
         records = list(logged_metrics.decode_records(figures[logged_metrics.RECORDS]))
-        stage, module = records[0]["stage"], self.model(**records[0]["arguments"]).eval()
+        stage, module = records[0]["stage"], self.model(**resolve_references(records[0]["arguments"])).eval()
         for parameter in module.parameters():
             parameter.detach().fill_(torch.nan)  # untrained: a metric that a hook computes from them is NaN
         logs, hook = logged_metrics.Logs(module), f"on_{stage}_epoch_end"
