@@ -56,6 +56,12 @@ class RunEnvironment:
         names, *rest = json.loads(os.environ.get(ENVIRONMENT_ENV, "[[]]"))
         return cls({name: os.environ[name] for name in names if name in os.environ}, *rest)
 
+    @staticmethod
+    def extend_active(variables: Mapping[str, str]) -> None:
+        """Add variables to the active environment, or activate one that has only these."""
+        names, *rest = json.loads(os.environ.get(ENVIRONMENT_ENV, '[[], "", "", "variables"]'))
+        os.environ.update({**variables, ENVIRONMENT_ENV: json.dumps([[*dict.fromkeys([*names, *variables])], *rest])})
+
     def activate(self) -> None:
         """Apply the variables and packages to the processes that this one starts."""
         os.environ.update(self.variables)

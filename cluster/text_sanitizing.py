@@ -49,7 +49,7 @@ _NAMED_LITERAL = re.compile(
 """A string that Python code gives to a variable, a parameter or a key, or as the default of a variable or an option."""
 
 _PASSWORD = re.compile(r"://[^/?\s:@\[\"']*:(?!\d+[/?])([^\s@\"']{1,200})@")
-_TEMPLATE = re.compile(r"[$<{%*]")
+_TEMPLATE = re.compile(r"[$<{%*']")
 
 MAX_MESSAGE_CHARS = 1 << 14
 """Maximum length of an error message or traceback, so that the result carrying it can be delivered."""

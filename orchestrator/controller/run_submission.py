@@ -26,10 +26,12 @@ from ripieno.orchestrator.engine.storage.private_working_directory import UNPACK
 from ripieno.orchestrator.engine.storage.run_folder import SUBMISSIONS, RunFolder
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, write_durably
 from ripieno.orchestrator.engine.storage.withheld_values import (
+    HIDING_PREFIX,
     Keys,
     find_secrets,
     hide_values,
     insert_values,
+    make_hiding_variables,
 )
 from ripieno.orchestrator.runs.client.errors import Refused
 from ripieno.orchestrator.runs.client.run_status import Status
@@ -51,7 +53,7 @@ class Submission(msgspec.Struct, frozen=True):
 
     Attributes:
         commit: As `get_git_commit` returns it.
-        secrets: The values of `environment.secrets`.
+        secrets: The variables that an engine gets, and hides in its output.
         withheld: The spec's own secrets, with all `env_vars` of a Ray job; see `withheld_values`.
     """
 
@@ -76,7 +78,9 @@ def reveal_secrets(folder: Path, entry: Entry) -> Entry:
 def withhold_secrets(folder: Path, run: str, spec: Mapping[str, Any], submission: Submission | None = None) -> Any:
     """Store the secrets of a spec with the run's submission, or with a new one, and return the spec for the queue."""
     submission = submission or _read_submission(folder, run)
-    _write_submission(folder, run, msgspec.structs.replace(submission, withheld=(*find_secrets(spec).items(),)))
+    secrets = {name: value for name, value in submission.secrets.items() if not name.startswith(HIDING_PREFIX)}
+    secrets |= make_hiding_variables(spec)
+    _write_submission(folder, run, Submission(submission.commit, secrets, (*find_secrets(spec).items(),)))
     return hide_values(spec)
 
 

@@ -84,9 +84,9 @@ def test_a_model_and_its_descendants_take_a_secret_from_their_environment(projec
     monkeypatch.chdir(project)
     monkeypatch.syspath_prepend(project)
     with pytest.raises(SecretUnset, match="HUB_TOKEN"):
-        ripieno.load("run:one")
+        ripieno.load("one")
     monkeypatch.setenv("HUB_TOKEN", SECRET)
-    assert ripieno.load("run:one")[1].out_features == 10
+    assert ripieno.load("one")[1].out_features == 10
 
 
 @pytest.mark.parametrize(
@@ -120,14 +120,23 @@ def test_a_commands_secrets_are_in_one_file_from_which_it_resumes(tmp_path, proj
 def test_a_run_whose_submission_is_gone_gets_its_secrets_from_its_spec(tmp_path, project, call):
     spec = {
         "command": ["sh", "fit.sh", "--api-key", SECRET],
-        "environment": {"variables": {"GATE": str(gate := tmp_path / "gate")}},
         "tracking": {"enabled": False},
     }
-    write_files(project, {"job.json": json.dumps(spec)})
-    call("submit", "--local", "job.json", "--name", "job", status=3)
+    write_files(tmp_path, {"job.json": json.dumps(spec)})
+    write_files(project, {"fit.sh": f"GATE={(gate := tmp_path / 'gate')}; {SCRIPT}"})
+    call("submit", "--local", "../job.json", "--name", "job", status=3)
+    assert find_secret(project) == {"runs/controller/submissions/job.json"}
     rmtree(project / "runs/controller")
     gate.touch()
     assert "command.args.3" in call("resume", "job", status=2)
     assert not gate.read_text()
-    call("run", "job.json", "--name", "job", "--resume")
+    call("run", "../job.json", "--name", "job", "--resume")
     assert gate.read_text() == f"--api-key {SECRET} \n"
+
+
+def test_a_submitted_task_that_prints_a_variable_of_its_spec_leaves_it_in_no_log(tmp_path, project, call):
+    write_files(project, {"loud_task.py": "import os\nraise ValueError(print(os.environ['DB_PASSWORD'], flush=True))"})
+    spec = {"task": "loud_task:Loud", "train": {"workers": 1}, "environment": {"variables": {"DB_PASSWORD": SECRET}}}
+    write_files(tmp_path, {"job.json": json.dumps(spec)})
+    call("submit", "--local", "../job.json", "--name", "job", status=1)
+    assert find_secret(project) == {"runs/controller/submissions/job.json"}

@@ -18,7 +18,7 @@ import structlog
 
 from ripieno._shared.atomic_folder_write import write_folder_atomically
 from ripieno._shared.code_importer import COPY_SUFFIX, MANIFEST, CodeCopy, CopiedFolder, SourceFiles
-from ripieno.cluster.text_sanitizing import hide_secrets, list_code_secrets, list_uri_secrets
+from ripieno.cluster.text_sanitizing import list_code_secrets, list_uri_secrets
 from ripieno.cluster.zip_archives import FileContent, open_archive, read_content, read_member, zip_contents
 from ripieno.orchestrator.engine.storage.git_status import (
     COMMIT_ENV,
@@ -131,7 +131,7 @@ def remove_private_files(copy: CodeCopy) -> CodeCopy:
 
 def _has_secret(code: bytes) -> bool:
     text = code.decode(errors="replace")
-    return bool(list_code_secrets(text) or list_uri_secrets(text) or hide_secrets(text) != text)
+    return bool(list_code_secrets(text) or list_uri_secrets(text))
 
 
 def list_withheld_files(copy: CodeCopy, names: Iterable[str]) -> list[str]:

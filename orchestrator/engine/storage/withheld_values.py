@@ -28,6 +28,8 @@ Keys: TypeAlias = tuple[str | int, ...]
 Withheld: TypeAlias = Mapping[Keys, str | None]
 """The values by their place in the spec. None stands for one that is not on this machine."""
 
+WITH_PRINTED_SECRETS = frozenset(("behavior", "environment", "command", "search"))
+HIDING_PREFIX = "RIPIENO_SECRET_"
 MIN_UNIQUE_CHARS = 12
 """A shorter password, such as `postgres`, may also be an ordinary word of a log."""
 
@@ -73,13 +75,14 @@ def hide_values(spec: Any) -> Any:
     return insert_values(spec, {keys: look_up(redacted, keys) for keys in find_secrets(spec)})
 
 
-def list_credentials(spec: Any) -> list[str]:
-    """Return the parts of a dumped spec's withheld values that logs can hide wherever they appear."""
+def make_hiding_variables(spec: Any) -> dict[str, str]:
+    """Return variables with the secrets of a dumped spec's command and environment, so that logs can hide them."""
     values = []
-    for keys, value in find_secrets(spec).items():
+    for keys, value in find_secrets({key: spec[key] for key in WITH_PRINTED_SECRETS if key in spec}).items():
         before = look_up(spec, (*keys[:-1], keys[-1] - 1)) if isinstance(keys[-1], int) else keys[-1]
         values += [value] if is_credential(str(before), value) else list_named_secrets(value)
-    return sorted({value for value in values if len(value) >= MIN_UNIQUE_CHARS})
+    unique = sorted({value for value in values if len(value) >= MIN_UNIQUE_CHARS and "\0" not in value})
+    return {f"{HIDING_PREFIX}{number}": value for number, value in enumerate(unique)}
 
 
 def insert_values(spec: Any, values: Withheld) -> Any:

@@ -155,9 +155,11 @@ def check_locally(drafts: Sequence[Draft], queued: Mapping[str, SubmittedRun]) -
             if waits or not known.issuperset(draft.spec.schedule.after):
                 check_waiting(draft.source, draft.spec, known)
                 return draft
+            from ripieno.orchestrator.runtime.environment.environment_activation import deactivate_afterwards
             from ripieno.orchestrator.runtime.user_code.kept_code import freeze_code  # needs Linux
 
-            with freeze_code() if named else nullcontext():  # the check may need the code of a named run
+            code = freeze_code() if named else nullcontext()  # the check may need the code of a named run
+            with code, deactivate_afterwards():
                 checked = check(draft.source)
         sections = draft.spec.model_dump(mode="json", exclude_unset=True, include={draft.spec.verb, "then"})
         if earlier and sections.items() <= earlier.spec.items():  # it was first submitted without those defaults

@@ -6,17 +6,16 @@ import importlib
 import json
 import os
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from hashlib import sha256
 from pathlib import Path
-from typing import Any
 
 from ripieno.cluster.forkserver.client import FORK_SERVER_ENV
 from ripieno.cluster.runtime_environment import ENVIRONMENT_ENV, RunEnvironment
 from ripieno.cluster.text_sanitizing import SECRETS_ENV
 from ripieno.orchestrator.engine.journal.records import Started
-from ripieno.orchestrator.engine.storage.withheld_values import list_credentials
+from ripieno.orchestrator.engine.storage.withheld_values import WITH_PRINTED_SECRETS, make_hiding_variables
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.runtime.environment.package_installation import install_packages
 from ripieno.orchestrator.runtime.environment.secrets import read_secrets
@@ -29,10 +28,6 @@ from ripieno.orchestrator.spec.environment_section import Environment
 
 READ_AT_START = ("PYTHON", "LD_", "LANG", "LC_", "TZ", "TMPDIR", "RAY_", "GRPC_", "RIPIENO_", "ATEN_", "MKL_")
 """Prefixes of the variables that an engine needs before its imports. Workers get all variables before theirs."""
-
-WITH_CREDENTIALS: Mapping[str, Any] = {"behavior": True, "environment": True, "command": True, "search": {"command"}}
-WRITTEN_SECRET = "RIPIENO_SECRET_"
-"""Prefix of the variables by which a run's processes hide the secrets in those parts of its spec."""
 
 
 def activate_environment(
@@ -49,17 +44,26 @@ def activate_environment(
     Raises:
         SecretInvalid, PackagesNotInstalled: Nothing was started.
     """
+    if spec.environment != Environment():
+        _activate_section(spec, state, folder, restart=restart, needs_secrets=needs_secrets)
+    _hide_written_secrets(spec)
+
+
+def _hide_written_secrets(spec: Spec) -> None:
+    """Have this process and those that it starts hide the secrets in a spec's command and variables."""
+    if hidden := make_hiding_variables(spec.model_dump(mode="json", include={*WITH_PRINTED_SECRETS})):
+        names = filter(None, [*os.environ.get(SECRETS_ENV, "").split(","), *hidden])
+        RunEnvironment.extend_active({**hidden, SECRETS_ENV: ",".join(dict.fromkeys(names))})
+
+
+def _activate_section(spec: Spec, state: Path, folder: Path, *, restart: bool, needs_secrets: bool) -> None:
     environment = spec.environment
-    written = list_credentials(spec.model_dump(mode="json", include=WITH_CREDENTIALS))
-    if environment == Environment() and not written:
-        return
-    key = sha256((environment.model_dump_json() + "".join(written)).encode()).hexdigest()[:16]
+    key = sha256(environment.model_dump_json().encode()).hexdigest()[:16]
     if RunEnvironment.get_active().key != key:
         names = [name for name in environment.secrets if needs_secrets or os.environ.get(name)]
         variables = {name: v if isinstance(v, str) else json.dumps(v) for name, v in environment.variables.items()}
         variables |= read_secrets(names, spec.model_dump_json(exclude_defaults=True, exclude={"state"}))
-        hidden = {f"{WRITTEN_SECRET}{number}": value for number, value in enumerate(written)}
-        variables |= hidden | {SECRETS_ENV: ",".join([*names, *hidden])} if names or hidden else {}
+        variables |= {SECRETS_ENV: ",".join(names)} if names else {}
         os.environ.update(variables)  # pip may need them
         packages = str(install_packages(environment.packages, state, folder)) if environment.packages else ""
         RunEnvironment(variables, packages, environment.image or "", key).activate()

@@ -201,12 +201,13 @@ def build_environments(settings: CommandSettings, start: Mapping[str, Any], addr
         address: This node's address.
     """
     node, ranks, size = start["node"], settings.ranks, settings.nodes * settings.ranks
-    if settings.nodes == 1 and settings.ray is None:  # no other host needs its ports
+    if is_alone := settings.nodes == 1 and settings.ray is None:  # no other host needs its ports
         start, address = {**start, "address": LOOPBACK}, LOOPBACK
     shared = {
         "PYTHONUNBUFFERED": 1,
         "TORCH_NCCL_ASYNC_ERROR_HANDLING": 1,
         **_select_interface(address),
+        **({"NCCL_SOCKET_IFNAME": "=lo"} if is_alone else {}),
         **_inherit_environment(MLFLOW_VARIABLES if settings.tracking else ()),
         **settings.tracking,
         "OMP_NUM_THREADS": settings.threads,
