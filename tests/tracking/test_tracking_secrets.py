@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("forked_writers")
 def test_a_password_is_stored_once_and_apart_from_the_spec(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(final_status_reporting, "TRACKER_TIMEOUT_S", 15.0)
     spec = digits_spec(tmp_path, epochs=0.1)
-    tracking = spec.tracking.model_copy(update={"enabled": True, "uri": "http://me:secret@127.0.0.1:1"})
+    tracking = spec.tracking.model_copy(update={"enabled": True, "uri": "http://me:made-up@127.0.0.1:1"})
     spec = spec.model_copy(update={"tracking": tracking})
     assert plan_run(spec, None).tracking_uri == "http://127.0.0.1:1"
     with capture_logs() as logs:
@@ -29,9 +29,9 @@ def test_a_password_is_stored_once_and_apart_from_the_spec(tmp_path: Path, monke
     assert outcome.tracking_uri == "http://127.0.0.1:1"
     assert load_outcome(outcome.folder) == outcome
     assert "http://127.0.0.1:1" in str(logs)
-    assert "secret" not in str(logs)
+    assert "made-up" not in str(logs)
     assert "attempt_failed" in (outcome.folder / "tracking.log").read_text()
-    telling = {file for file in outcome.folder.rglob("*") if file.is_file() and b"secret" in file.read_bytes()}
+    telling = {file for file in outcome.folder.rglob("*") if file.is_file() and b"made-up" in file.read_bytes()}
     assert telling == {outcome.folder / "withheld.json"}
     assert (
         read_run(outcome.folder).spec.tracking.uri
