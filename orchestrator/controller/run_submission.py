@@ -67,12 +67,14 @@ def get_submission_path(folder: Path, run: str) -> Path:
     return folder / SUBMISSIONS / f"{run}.json"
 
 
-def reveal_secrets(folder: Path, entry: Entry) -> Entry:
-    """Return an entry of the queue with the secrets of its spec, as far as they can be read."""
+def reveal_secrets(folder: Path, entry: Entry, new: Entry | None = None) -> Entry:
+    """Return an entry of the queue with the secrets of its spec. If they are lost, a `new` submission may have them."""
+    values: dict[Keys, str] = {}
     with suppress(OSError):  # its next start reports that
-        withheld = _read_submission(folder, entry.run).withheld
-        return msgspec.structs.replace(entry, spec=insert_values(entry.spec, dict(withheld)))
-    return entry
+        values = dict(_read_submission(folder, entry.run).withheld)
+    if not values and new is not None and is_same_spec(entry.spec, hide_values(new.spec)):
+        values = find_secrets(new.spec)
+    return msgspec.structs.replace(entry, spec=insert_values(entry.spec, values))
 
 
 def withhold_secrets(folder: Path, run: str, spec: Mapping[str, Any], submission: Submission | None = None) -> Any:
@@ -177,7 +179,7 @@ def submit(
         Refused: The code or environment differs, and the run is active or done.
     """
     changes = {} if known is None else plan_changes(queue, known, entry)
-    spec = entry.spec if known is None else changes.get("spec", reveal_secrets(queue.folder, known).spec)
+    spec = entry.spec if known is None else changes.get("spec", reveal_secrets(queue.folder, known, entry).spec)
     stored = withhold_secrets(queue.folder, entry.run, spec, submission)
     files = RunFolder(queue.state / entry.run)
     if known is None or (changes and not files.journal.exists()):
@@ -197,7 +199,7 @@ def submit(
 
 def plan_changes(queue: Queue, known: Entry, new: Entry) -> dict[str, Any]:
     """Return the fields that a resubmission changes. Raises as `submit`."""
-    known, is_idle = reveal_secrets(queue.folder, known), known.is_idle
+    known, is_idle = reveal_secrets(queue.folder, known, new), known.is_idle
     code: dict[str, Any] = {"spec": new.spec, "cwd": new.cwd, "folder": new.folder}
     if is_idle and not RunFolder(queue.state / known.run).journal.exists():  # e.g. it failed preflight
         code |= {"after": new.after, "is_blocked": new.is_blocked}

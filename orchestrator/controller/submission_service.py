@@ -51,6 +51,7 @@ from ripieno.orchestrator.runs.preflight.resume_overrides import apply_resume_ov
 from ripieno.orchestrator.runtime.environment.secrets import read_secrets
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.stored_spec_loading import upgrade
+from ripieno.orchestrator.spec.validation.secret_rules import validate_secrets
 from ripieno.protos import controller_pb2 as pb
 
 MAX_RUNS = 200
@@ -137,7 +138,7 @@ class SubmissionService(GuardedService):
             if RunFolder(self._queue.state / known.run).journal.exists():
                 return structs.replace(entry, after=known.after)
         parents = find_parents(entry, submitted, self._queue)
-        if known is not None and is_same_spec(reveal_secrets(self._queue.folder, known).spec, entry.spec):
+        if known is not None and is_same_spec(reveal_secrets(self._queue.folder, known, entry).spec, entry.spec):
             parents = tuple(dict.fromkeys([*known.after, *parents]))
         return structs.replace(entry, after=parents, is_blocked=bool(parents))
 
@@ -146,6 +147,8 @@ class SubmissionService(GuardedService):
         is_remote = bool(request.package) or not caller.local
         tracking = self._tracking if is_remote else self._local_tracking
         data, spec = self._parse_spec(request.spec, tracking)
+        for violation in validate_secrets(spec):  # a client of an earlier release has not checked this
+            raise Refused(violation.message)
         require_free_name(request.run, spec, self._queue)
         if is_remote:
             require_shared_storage(spec)

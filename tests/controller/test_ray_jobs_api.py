@@ -197,6 +197,8 @@ def test_specs_that_differ_only_in_a_hidden_value_are_different_runs(cluster, ap
     submit("title")
     with pytest.raises(Refused, match="different spec"):
         submit("caption")
+    RunFolder(cluster.queue.state / "one").submission.unlink()
+    submit("title")
     assert reveal_secrets(cluster.queue.folder, cluster.queue.get("one")).spec["command"]["args"][2] == "title"
 
 

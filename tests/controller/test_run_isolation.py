@@ -69,6 +69,12 @@ def test_a_damaged_record_fails_only_its_run(queue, damage):
     assert queue.get("a").why
 
 
+def test_a_secret_in_a_models_arguments_does_not_reach_the_queue(controlled):
+    with pytest.raises(Refused, match=r"train\.model\.hf_token"):
+        submit(controlled.client, "a", {**DIGITS, "train": {"workers": 1, "model": {"hf_token": "made-up-token"}}})
+    assert controlled.queue.find("a") is None
+
+
 def test_a_malformed_spec_does_not_hide_other_runs(controlled):
     for run, spec in (("a", {"search": 1}), ("b", {"command": {"args": []}}), ("c", {"task": "c"})):
         controlled.queue.add(structs.replace(entry(run), spec=spec))

@@ -19,6 +19,7 @@ from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
 EXAMPLES = [
     errors.TaskInvalid("a.b:C", "no such module"),
     errors.ArgumentInvalid("Mine", "widht", ("width",)),
+    errors.SecretUnset("HF_TOKEN"),
     errors.OptimizerInvalid("sdg", "unknown"),
     errors.DataInvalid("train.gz", "is damaged"),
     errors.LabelsMissing("its samples are not pairs of inputs and label"),
