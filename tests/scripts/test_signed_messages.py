@@ -88,7 +88,8 @@ def test_a_foreign_record_in_the_store_is_not_unpickled(tmp_path, wrap):
 
 def test_a_new_rank_takes_only_a_signed_state():
     state = {"0": torch.arange(9, dtype=torch.uint8), "1": torch.ones(3, dtype=torch.uint8)}
-    assert _verify_state(signed := _sign_state(state)).keys() == state.keys()
+    signed = _sign_state(state)
+    assert _verify_state(signed).keys() == state.keys()
     for changed in (state, {**signed, "1": torch.zeros(3, dtype=torch.uint8)}):
         with pytest.raises(SignatureInvalid):
             _verify_state(changed)
