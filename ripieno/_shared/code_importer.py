@@ -8,7 +8,7 @@ A command's hooks in `run_logging/script_startup` import this file through a lin
 lack Ripieno.
 """
 
-# ruff: noqa: PTH100, PTH112, PTH116, PTH118 (every import passes through here, and pathlib is slow)
+# ruff: noqa: PTH100, PTH112, PTH116, PTH118, PTH120, PTH123 (every import passes through here, and pathlib is slow)
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ import sys
 import zipfile
 import zlib
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from importlib.machinery import ExtensionFileLoader, ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import decode_source, spec_from_file_location
 from pathlib import Path
@@ -242,3 +243,49 @@ def read_source(file: Path) -> bytes:
     """Return the text that an import of this file would execute. Raises OSError."""
     copied = None if _finder.files is None else _finder.files.read(str(file))
     return file.read_bytes() if copied is None else copied
+
+
+def read_copied(file: str) -> bytes | None:
+    """Return the active copy's text of a Python file, if it has one."""
+    return _finder.files.read(file) if _finder.files is not None and file.endswith(".py") else None
+
+
+def follow_scripts() -> None:
+    """Take the scripts that this process runs from the active copy too."""
+    _Script.program = os.path.abspath(getattr(sys, "argv", [""])[0])
+    sys.path_hooks.insert(0, _Script)
+
+
+class _Script(SourceFileLoader):
+    """The finder and loader of a script that differs from its copy. Raises ImportError for any other path.
+
+    Python and `runpy.run_path` ask the path hooks whether a script is a package, and then run its `__main__`.
+    """
+
+    program = ""
+
+    def __init__(self, path: str) -> None:
+        super().__init__("__main__", path)
+        if (source := read_copied(path)) is None:
+            raise ImportError(path)
+        with suppress(SyntaxError, ValueError):  # Python reports a wrong encoding itself
+            cache_lines(path, source)
+        with suppress(OSError), open(path, "rb") as file:
+            if file.read() == source:
+                raise ImportError(path)
+        self._source = source
+
+    def find_spec(self, name: str, target: object = None) -> ModuleSpec | None:
+        return ModuleSpec(name, self, origin=self.path) if name == self.name else None
+
+    def get_code(self, fullname: str) -> CodeType:
+        return compile("exec(__loader__.prepare(globals()))", "<frozen ripieno>", "exec", dont_inherit=True)
+
+    def prepare(self, variables: dict[str, Any]) -> CodeType:
+        """Undo what sets a package's `__main__` apart from a script, and return the script's code."""
+        variables.update(__spec__=None, __package__=None, __cached__=None, __file__=self.path)
+        index = sys.path.index(self.path)
+        folder = os.path.dirname(os.path.realpath(self.path))
+        is_program = variables["__name__"] == "__main__" and os.path.abspath(self.path) == self.program
+        sys.path[index : index + 1] = [folder] if is_program else []
+        return compile(self._source, self.path, "exec", dont_inherit=True)
