@@ -131,7 +131,7 @@ class SiteThread:
 def site(served: SitePool, certificates: Path, data: Path, name: str = "north", **options: Any) -> SiteConfig:
     options = {"once": True, "state": certificates.with_name("records"), **options}
     return SiteConfig(
-        served.pool.sites_at, certificates / f"site-{name}", data, trust_server="spec" not in options, **options
+        served.pool.sites_at, certificates / f"site-{name}", data, trust_server=not options.get("spec"), **options
     )
 
 
