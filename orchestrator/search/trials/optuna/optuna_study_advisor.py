@@ -20,6 +20,7 @@ from optuna.trial import FrozenTrial, TrialState
 
 from ripieno._shared.private_names import get_private, set_private
 from ripieno._shared.warning_kinds import Warn
+from ripieno.cluster.text_sanitizing import list_uri_secrets
 from ripieno.orchestrator.engine.core.journaled_choices import DATABASE, SAMPLER, get_background
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import TrialDetails
 from ripieno.orchestrator.errors import BadInput
@@ -84,11 +85,15 @@ class StudyAdvisor:
 
     def __reduce__(self) -> tuple[Any, ...]:
         try:
-            return _load_advisor, (dump_bytes(self._given), self._progress.left, "")
+            study = dump_bytes(self._given)
         except Exception as error:  # the user's objects may raise anything
             why = f"the study with its {type(self._given.sampler).__name__} cannot be pickled ({error})"
-            Warn.SLOWER.issue(f"{why}, so `ripieno resume` cannot continue this search", stacklevel=2)
-            return _load_advisor, (b"", 0, why)
+        else:
+            if not list_uri_secrets(study.decode(errors="replace")):
+                return _load_advisor, (study, self._progress.left, "")
+            why = "the study is not stored with the password in its URL (PostgreSQL also reads it from PGPASSWORD)"
+        Warn.SLOWER.issue(f"{why}, so `ripieno resume` cannot continue this search", stacklevel=2)
+        return _load_advisor, (b"", 0, why)
 
     def restore(self, folder: str, saved: str, missed: Sequence[tuple[Request, Advice]]) -> None:
         sampler = b""
