@@ -307,6 +307,7 @@ GOALS = (
     Check("controller_load", "1,000 waiting Ray jobs: processes that they start",
           select("new processes", {"waiting jobs": 1000}), "≤", 0),
     Check("controller_load", "The same jobs: added memory, MB", select("added, MB", {"waiting jobs": 1000}), "≤", 100),
+    Check("controller_load", "Seconds that confinement adds to a start", select("added, s"), "≤", 0.15),
     Check("scalability", "Cost per item of a loop, such as a searcher's trials: at its largest size over its smallest",
           select("growth"), "≤", 1.5),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -31,6 +31,14 @@ CLUSTER_VARIABLE = "RIPIENO_RAY_CLUSTER"
 
 PRIVATE_RAY_ENV = "RIPIENO_PRIVATE_RAY"
 """Set if RAY_ADDRESS is a private instance on this machine, which has no runtime environments."""
+
+CONFINED_VARIABLE = "RIPIENO_CONFINED"
+"""Environment variable of a confined process, with its temporary folder. /tmp has one of the same name."""
+
+
+def is_confined() -> bool:
+    """Return whether this process belongs to a run that a controller has confined."""
+    return CONFINED_VARIABLE in os.environ
 
 
 @accept_other_releases
@@ -62,13 +70,13 @@ class RunEnvironment:
         names, *rest = json.loads(os.environ.get(ENVIRONMENT_ENV, '[[], "", "", "variables"]'))
         os.environ.update({**variables, ENVIRONMENT_ENV: json.dumps([[*dict.fromkeys([*names, *variables])], *rest])})
 
-    def activate(self) -> None:
-        """Apply the variables and packages to the processes that this one starts."""
-        os.environ.update(self.variables)
-        os.environ[ENVIRONMENT_ENV] = json.dumps([[*self.variables], self.packages, self.image, self.key])
+    def activate(self, variables: MutableMapping[str, str] = os.environ) -> None:
+        """Apply the variables and packages to the processes that start with `variables`."""
+        variables.update(self.variables)
+        variables[ENVIRONMENT_ENV] = json.dumps([[*self.variables], self.packages, self.image, self.key])
         if self.packages:
             for name, folder in (("PYTHONPATH", self.packages), ("PATH", f"{self.packages}/bin")):
-                os.environ[name] = os.pathsep.join(filter(None, (folder, os.environ.get(name))))
+                variables[name] = os.pathsep.join(filter(None, (folder, variables.get(name))))
 
     def to_ray(self) -> dict[str, Any]:
         """Return Ray's runtime environment. It has no variables, because Ray logs it and shows it in the dashboard."""

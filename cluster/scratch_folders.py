@@ -13,9 +13,9 @@ from ripieno.cluster.shared_memory_cleanup import TEMPORARY_PREFIX, reap_tempora
 
 
 @contextmanager
-def make_scratch_folder() -> Iterator[Path]:
+def make_scratch_folder(parent: Path | None = None) -> Iterator[Path]:
     """Yield a new private folder, after removing those of killed processes."""
-    parent = Path(gettempdir())
+    parent = parent or Path(gettempdir())
     reap_temporary(parent)
     folder = SharedFolder(parent / f"{TEMPORARY_PREFIX}{secrets.token_hex(4)}", create=True)
     try:

@@ -588,6 +588,11 @@ TABLES: Mapping[str, Callable[[], str]] = {
         having="system",
         remark="{waiting jobs} waiting jobs start {new processes} processes, and add {added, MB} MB.",
     ),
+    "controller_confinement": Table(
+        "controller_load --part confinement", "controller_confinement",
+        {"Place": "place", "Run": "run", "Trusted, s": "trusted, s", "Confined, s": "confined, s",
+         "Added, s": with_range("added, s")},
+    ),
     "controller_ui": Table(
         "controller_load --part ui", "controller_ui",
         {"Page": "page", "Size": "size", "First visit, s": "first_s", "All read, s": "read_s",

@@ -16,6 +16,7 @@ from subprocess import Popen
 
 import numpy as np
 
+from benchmarks.controller_load.confinement import measure_confinement
 from benchmarks.controller_load.controller_program import PORT
 from benchmarks.controller_load.memory import measure_memory
 from benchmarks.harness import Report
@@ -40,8 +41,10 @@ def measure(quick: bool, part: str = "") -> Report:
         from benchmarks.controller_load.ray_jobs import measure_ray_jobs
 
         return measure_ray_jobs(*((1, 100) if quick else (5, 1000)))
+    if part == "confinement":
+        return measure_confinement(2 if quick else 9)
     if part:
-        sys.exit(f"unknown part {part!r}; the parts are memory, ui and ray_jobs")
+        sys.exit(f"unknown part {part!r}; the parts are memory, ui, ray_jobs and confinement")
     return measure_load(CLIENTS, 1500 if quick else 10_000)
 
 

@@ -17,14 +17,14 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from stat import S_IMODE
 from tempfile import gettempdir
-from typing import Self
+from typing import NamedTuple, Self
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.cluster.fork_hooks import cancel_close_on_fork, close_on_fork
 from ripieno.cluster.forkserver.daemonization import fork_daemon
 from ripieno.cluster.forkserver.protocol import HEAD, Request
 from ripieno.cluster.pickled_messages import accept_other_releases
-from ripieno.cluster.runtime_environment import set_variables
+from ripieno.cluster.runtime_environment import CONFINED_VARIABLE, set_variables
 
 PREFIX = "ripieno-zygote-"
 SOCKET, LOCK = "socket", "lock"
@@ -59,6 +59,20 @@ class ChildEnded(Exception):
         if self.status is None:
             return "ended because its fork server died" + (f" with {self.error}" if self.error else "")
         return f"ended with {self.error or f'status {self.status}'}"
+
+
+class Inheritance(NamedTuple):
+    """What a fork server and its children take from the process that asks for them.
+
+    Attributes:
+        variables: Their environment, with PYTHONPATH.
+        confine: Called in a new server's process, before it executes Python.
+        fork: Starts a server in another way, given its listening socket and its folder.
+    """
+
+    variables: Mapping[str, str]
+    confine: Callable[[], None] | None = None
+    fork: Callable[[int, Path], None] | None = None
 
 
 class Child:
@@ -144,21 +158,22 @@ class ForkServer:
         """Return the fork server of this process or an ancestor, if any."""
         return cls(**json.loads(os.environ[FORK_SERVER_ENV])) if FORK_SERVER_ENV in os.environ else None
 
-    def acquire(self) -> socket.socket:
+    def acquire(self, inheritance: Inheritance | None = None) -> socket.socket:
         """Start the server if necessary, and return a socket that keeps it alive. Raises ForkServerUnavailable.
 
         Cost: 0.1 s.
         """
+        inheritance = inheritance or Inheritance(os.environ | make_pythonpath_env())
         try:
-            with _lock_folder(self.name) as (folder, address):
+            with _lock_folder(self.name, inheritance.variables) as (folder, address):
                 connection = socket.socket(socket.AF_UNIX)
                 try:
                     connection.connect(address)
                 except OSError:
-                    self._start(folder, address)
+                    self._start(folder, address, inheritance)
                     connection.connect(address)
                 return connection
-        except (OSError, subprocess.SubprocessError) as error:
+        except (OSError, subprocess.SubprocessError, ChildEnded) as error:
             raise ForkServerUnavailable(self.name, str(error)) from error
 
     def start_from_this_process(self, shared: Sequence[str], reset: Callable[[], None]) -> socket.socket:
@@ -177,7 +192,7 @@ class ForkServer:
         with set_variables(self.environment):
             for module in shared:
                 importlib.import_module(module)
-            with _lock_folder(self.name) as (folder, address), _listen(folder, address) as listener:
+            with _lock_folder(self.name, os.environ) as (folder, address), _listen(folder, address) as listener:
                 fork_daemon(self.name, listener.fileno(), folder, self.modules, reset)
                 connection = socket.socket(socket.AF_UNIX)
                 connection.connect(address)
@@ -194,6 +209,7 @@ class ForkServer:
         folder: str = "",
         streams: tuple[int, int, int] = (0, 1, 2),
         outlives: bool = False,
+        inheritance: Inheritance | None = None,
     ) -> Child:
         """Fork a process on this host that calls an entry point; see `call_entry`. Does not
         block.
@@ -204,16 +220,19 @@ class ForkServer:
             folder: Working directory. Default: this process's.
             streams: Descriptors for stdin, stdout and stderr.
             outlives: Keep running after this process and the fork server exit.
+            inheritance: Stands for this process's environment.
 
         Raises:
             ForkServerUnavailable: The fork server is unavailable.
         """
         niceness = os.getpriority(os.PRIO_PROCESS, 0)
-        variables = {**os.environ, **environment, FORK_SERVER_ENV: json.dumps(asdict(self))}
+        inherited = inheritance.variables if inheritance else os.environ
+        confined = {name: inherited[name] for name in (CONFINED_VARIABLE,) if name in inherited}
+        variables = {**inherited, **environment, **confined, FORK_SERVER_ENV: json.dumps(asdict(self))}
         request = Request(
             entry, argument, name, path, variables, folder or str(Path.cwd()), niceness, _get_umask()
         ).to_bytes()
-        connection = self.acquire()
+        connection = self.acquire(inheritance)
         try:
             socket.send_fds(connection, [HEAD.pack(len(request), outlives)], streams)
             connection.sendall(request)
@@ -222,9 +241,12 @@ class ForkServer:
             raise ForkServerUnavailable(self.name, str(error)) from error
         return Child(connection)
 
-    def _start(self, folder: Path, address: str) -> None:
-        environment = {**os.environ, **self.environment, **make_pythonpath_env()}
+    def _start(self, folder: Path, address: str, inheritance: Inheritance) -> None:
+        environment = {**inheritance.variables, **self.environment}
         with _listen(folder, address) as listener:
+            if inheritance.fork is not None:
+                inheritance.fork(listener.fileno(), folder)
+                return
             command = make_python_command(
                 "ripieno.cluster.forkserver", str(listener.fileno()), str(folder), *self.modules
             )
@@ -234,6 +256,7 @@ class ForkServer:
                 cwd="/",  # do not keep any folder in use
                 stdin=subprocess.DEVNULL,
                 pass_fds=[listener.fileno()],
+                preexec_fn=inheritance.confine,
                 check=True,
             )
 
@@ -254,9 +277,9 @@ def _get_umask() -> int:
 
 
 @contextmanager
-def _lock_folder(name: str) -> Iterator[tuple[Path, str]]:
-    """Lock a fork server's private folder, and yield it with its socket address."""
-    folder = Path(gettempdir()) / f"{PREFIX}{name}"
+def _lock_folder(name: str, variables: Mapping[str, str]) -> Iterator[tuple[Path, str]]:
+    """Lock the private folder of a fork server with these variables, and yield it with its socket address."""
+    folder = Path(variables.get(CONFINED_VARIABLE) or gettempdir()) / f"{PREFIX}{name}"
     folder.mkdir(mode=0o700, exist_ok=True)
     found = folder.lstat()
     if (found.st_uid, S_IMODE(found.st_mode)) != (os.getuid(), 0o700):

@@ -21,6 +21,7 @@ from typing import NoReturn
 from ripieno.cluster.child_process_entry_points import call_entry, reopen_standard_streams
 from ripieno.cluster.forkserver.protocol import HEAD, STREAMS, Request, send_status
 from ripieno.cluster.node_memory.process_tags import adopt_tag
+from ripieno.cluster.runtime_environment import CONFINED_VARIABLE
 from ripieno.cluster.shared_memory_cleanup import reap_scratch, reap_temporary
 
 LINGER_S = 5.0
@@ -159,7 +160,9 @@ def run_child(requester: socket.socket, size: int, streams: Sequence[int], *, ou
             os.dup2(descriptor, number)
             os.close(descriptor)
         request = Request.from_bytes(_read(requester, size))
-        ctypes.CDLL(None).prctl(PR_SET_NAME, request.name.encode())
+        if request.environment.get(CONFINED_VARIABLE) != os.environ.get(CONFINED_VARIABLE):
+            raise PermissionError("the fork server is not confined like its run")
+        name_process(request.name)
         os.environ.clear()
         os.environ.update(request.environment)
         adopt_tag()
@@ -171,11 +174,18 @@ def run_child(requester: socket.socket, size: int, streams: Sequence[int], *, ou
         libc = ctypes.CDLL(None)
         libc.setvbuf(ctypes.c_void_p.in_dll(libc, "stdout"), None, LINE_BUFFERED, 0)  # os._exit flushes no C stream
         status = _run_entry(request, requester)
+    except OSError as error:
+        send_status(requester, told=repr(error))
     finally:
         with suppress(Exception):
             sys.stdout.flush()
             sys.stderr.flush()
         os._exit(status)
+
+
+def name_process(name: str) -> None:
+    """Set the name that `top` shows."""
+    ctypes.CDLL(None).prctl(PR_SET_NAME, name.encode())
 
 
 def _run_entry(request: Request, requester: socket.socket) -> int:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import chdir, contextmanager, nullcontext
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -30,14 +30,12 @@ class CodeUnavailable(Exception):
 
 
 @contextmanager
-def unpack_code(path: Sequence[str], code: Mapping[str, Any]) -> Iterator[Sequence[str]]:
-    """Unpack the code folders that this node lacks, and yield `path` with the copies substituted.
-
-    The first unpacked folder of the project becomes the working directory.
+def unpack_code(code: Mapping[str, Any], temporary: Path | None = None) -> Iterator[Mapping[str, str]]:
+    """Unpack the code folders that this node lacks, and yield the copy of each.
 
     Args:
-        path: The driver's `sys.path`.
         code: By folder, an object reference to its ZIP file, or to the reason why it was not packed.
+        temporary: The folder for the copies. Default: this process's temporary one.
 
     Raises:
         CodeUnavailable: A missing folder was not packed.
@@ -46,9 +44,9 @@ def unpack_code(path: Sequence[str], code: Mapping[str, Any]) -> Iterator[Sequen
         folder for folder in code if not (os.access(folder, os.R_OK) if is_copy(folder) else Path(folder).is_dir())
     ]
     if not missing:
-        yield path
+        yield {}
         return
-    with make_scratch_folder() as parent:
+    with make_scratch_folder(temporary) as parent:
         copies = {
             folder: str(parent / f"{number}{COPY_SUFFIX if is_copy(folder) else ''}")
             for number, folder in enumerate(missing)
@@ -58,12 +56,16 @@ def unpack_code(path: Sequence[str], code: Mapping[str, Any]) -> Iterator[Sequen
             if isinstance(files, str):
                 raise CodeUnavailable(folder, files)
             extract_files(open_archive(files), Path(copy))
-        project = [copy for copy in copies.values() if not is_copy(copy)]
-        with chdir(project[0]) if project else nullcontext():
-            yield [_relocate(folder, copies) for folder in path]
+        yield copies
 
 
-def _relocate(path: str, copies: Mapping[str, str]) -> str:
+def find_project(copies: Mapping[str, str]) -> str:
+    """Return the copy that a member starts in: the first of the project's folders, or "" if the node has them all."""
+    return next((copy for copy in copies.values() if not is_copy(copy)), "")
+
+
+def relocate(path: str, copies: Mapping[str, str]) -> str:
+    """Return the place of one of the driver's paths on this node."""
     for folder, copy in sorted(copies.items(), reverse=True):  # a subfolder that was packed by itself comes first
         if Path(path).is_relative_to(folder):
             return str(copy / Path(path).relative_to(folder))

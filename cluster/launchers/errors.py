@@ -6,6 +6,7 @@ ClusterError
 ├── TokenRefused      the cluster rejects the authentication token
 ├── VersionUnsupported  Ray is too old, or differs from the cluster's
 ├── ImageUnusable     the run's image cannot be used
+├── ImageNotAllowed   a confined run may not use its image
 ├── EngineUnreachable a node cannot connect to the engine
 ├── CannotFit         the cluster is too small
 └── ClusterBusy       the resources are in use
@@ -76,6 +77,16 @@ class ImageUnusable(ClusterError):
         return (
             f"environment.image {self.args[0]} cannot be used: {self.args[1]}. Set RAY_ADDRESS to a Ray cluster whose "
             "nodes have Podman, or use environment.packages."
+        )
+
+
+class ImageNotAllowed(ClusterError):
+    """The operator has not listed the image of a confined run, which is the argument."""
+
+    def __str__(self) -> str:
+        return (
+            f"environment.image {self.args[0]} is not allowed, because the Ray in an image gets the cluster's token. "
+            "Use environment.packages, or ask an operator to list the image under isolation.images in the policy."
         )
 
 

@@ -97,11 +97,9 @@ class GrantedRayLauncher(RayLauncher):
         self._requests: dict[str, _Request] = {}  # the latest of each member
         self._pending_s: dict[str, float] = {}  # by member: since when its reservation has been pending
         self._outside: set[str] = set()  # members whose place is not in the grant
-        channel.heard_s = time.monotonic()
-        channel.is_followed = lambda: self._closing.is_set() or not self._match(channel.grant)[1]
+        channel.attach(lambda: self._closing.is_set() or not self._match(channel.grant)[1])
 
     def select_members(self, members: Sequence[Member], count: int, busy: Set[str] = frozenset()) -> Sequence[Member]:
-        """Choose `count` members, preferring those whose place is in the announced grant, and then the busy ones."""
         inside = self._held.copy().keys() - self._match(self._channel.announced, busy)[1]
 
         def rank_member(member: Member) -> tuple[bool, bool, bool]:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence, Set
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from ripieno.cluster.forkserver import ChildEnded, ForkServerUnavailable
 from ripieno.cluster.gpu_probe import ProbeResult
@@ -180,6 +180,16 @@ class Launcher(Protocol):
 
     def close(self) -> None:
         """Stop all members, including those that are starting. Takes at most a few seconds."""
+
+
+@runtime_checkable
+class GrantedLauncher(Launcher, Protocol):
+    """A launcher whose members run on the nodes that a controller grants; see `GrantedRayLauncher`."""
+
+    cut_off_nodes: list[str]
+
+    def select_members(self, members: Sequence[Member], count: int, busy: Set[str] = frozenset()) -> Sequence[Member]:
+        """Choose `count` members, preferring those whose place is in the announced grant, and then the busy ones."""
 
 
 def describe_exit(end: BaseException) -> str:

@@ -21,6 +21,7 @@ import msgspec
 
 from ripieno.cluster.check_processes import CheckResult, find_last_line, run_check
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
+from ripieno.cluster.confinement.self_test import explain_unconfinable
 from ripieno.cluster.gpu_probe import PROBE_S, ProbeResult, find_occupied_gpus, has_gpu_devices, probe_gpus
 from ripieno.cluster.gpu_visibility import NO_GPUS, read_visible_gpus
 from ripieno.cluster.launchers.node_labels import NODE_ID
@@ -94,7 +95,9 @@ class NodeCheck(NamedTuple):
         return run_check("the check", ["sh", "-c", self.command], environment, self.timeout_s)
 
     def _check_node(self, request: CheckRequest, call: Call) -> NodeReport:
-        """Check a node. `call` runs a function there, with a number of GPUs; see `_call_with_ray` for its errors."""
+        """Check a node. `call` runs a function there, with a number of GPUs; see `call_on_node` for its errors."""
+        if self == TRIAL_OF_CONFINEMENT:
+            return NodeReport(CheckResult(call(explain_unconfinable, 0)))
         report: NodeReport
         report, is_probed = call(lambda: self._inspect_here(request), 0)
         if not is_probed:
@@ -144,7 +147,7 @@ class NodeCheck(NamedTuple):
         def call(function: Callable[[], Any], gpus: int) -> Any:
             timeout_s = START_S + max(self.timeout_s, PROBE_S)
             try:
-                return _call_with_ray(function, request.node_id, gpus, timeout_s)
+                return call_on_node(function, request.node_id, gpus, timeout_s)
             except ray.exceptions.RayError as error:
                 raise OSError(str(error)) from error
 
@@ -152,6 +155,10 @@ class NodeCheck(NamedTuple):
             return self._check_node(request, call)
         except OSError as error:
             return _make_empty_report(request, error)
+
+
+TRIAL_OF_CONFINEMENT = NodeCheck(timeout_s=-1.0)
+"""Stands for a check of whether a node can confine runs. Its result is a report's `command`."""
 
 
 def _probe_node(gpus: int, call: Call) -> ProbeResult:
@@ -181,7 +188,7 @@ def _call_here(function: Callable[[], Any], gpus: int) -> Any:
     return function()
 
 
-def _call_with_ray(function: Callable[[], Any], node_id: str, gpus: int, timeout_s: float) -> Any:
+def call_on_node(function: Callable[[], Any], node_id: str, gpus: int, timeout_s: float) -> Any:
     """Call a function on a node. Raises TimeoutError if the GPUs are not free, and OSError without an answer."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy

@@ -94,6 +94,11 @@ class GrantChannel:
         self.questions: dict[str, str] = {}
         self._answers: dict[str, str] = {}
 
+    def attach(self, is_followed: Callable[[], bool]) -> None:
+        """Take a new launcher, which waits for the controller from now on."""
+        self.heard_s = time.monotonic()
+        self.is_followed = is_followed
+
     @property
     def is_silent(self) -> bool:
         return time.monotonic() > self.heard_s + SILENCE_S

@@ -9,6 +9,7 @@ import ray
 
 from ripieno.cluster.launchers.launcher_interface import NODE_ANSWER_S
 from ripieno.cluster.launchers.ray_connection import connect_to_ray
+from ripieno.cluster.launchers.service_connection import find_service
 
 
 class Node(NamedTuple):
@@ -39,6 +40,8 @@ def get_node_host(address: str) -> str:
 
     Cost: 2 s to join and leave the cluster.
     """
+    if (service := find_service(address)) is not None:
+        return service.call("get_node_host", str)
     with connect_to_ray(address):
         return get_current_node().host
 

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import cache
 from queue import SimpleQueue
@@ -22,11 +22,12 @@ from ripieno.cluster.forkserver import Child, ForkServer
 from ripieno.cluster.gpu_probe import ProbeResult, find_occupied_gpus, is_installed, probe_gpus
 from ripieno.cluster.gpu_visibility import read_visible_gpus
 from ripieno.cluster.host_usage import HostSampler, HostUsage
-from ripieno.cluster.launchers.code_shipping import unpack_code
+from ripieno.cluster.launchers.code_shipping import find_project, relocate, unpack_code
+from ripieno.cluster.launchers.confined_members import ConfinedRun, prepare_confined_member
 from ripieno.cluster.launchers.errors import EngineUnreachable
 from ripieno.cluster.launchers.launcher_interface import GB, Member
 from ripieno.cluster.launchers.node_liveness import Node, get_current_node
-from ripieno.cluster.launchers.process_forking import fork_member, fork_peer_host
+from ripieno.cluster.launchers.process_forking import Place, fork_member, fork_peer_host
 from ripieno.cluster.launchers.ray_queries import read_system_config
 from ripieno.cluster.node_memory.process_tags import ACCOUNT_VARIABLE, TAG_VARIABLE, TRIALS_VARIABLE, make_tag
 from ripieno.cluster.node_memory.shortage_rules import parse_threshold
@@ -79,6 +80,7 @@ class Host:
         code: Mapping[str, Any],
         *peer_addresses: str,
         after: None = None,
+        confined: ConfinedRun | None = None,
     ) -> None:
         """Run a member until it exits.
 
@@ -86,25 +88,40 @@ class Host:
             id_: Launch id, for `end`.
             peer_addresses: Addresses returned by `start_peer_host` on the member's other hosts.
             after: The result of `check_engine`. If that call fails, Ray fails this one with the same error.
+            confined: Confine the member. A node whose release lacks this argument fails the call.
 
         Raises:
             CodeUnavailable, ForkServerUnavailable: The process could not start.
             ChildEnded: The process died.
         """
         member = _add_tag(member)
-        with unpack_code(self._environment.relocate(path), code) as local_path:
-            prepend_sys_path(local_path)  # Ray puts the driver's folder first
-            with fork_member(fork_server, member, peer_addresses) as child:
-                assert child.pid  # waits until the process exists and can be killed
-                with self._lock:
-                    if self._children.setdefault(id_, child) is None:
-                        return
-                with self._watch_memory(id_, member, child):
-                    try:
-                        child.wait()
-                    finally:
-                        with self._lock:  # its pid may soon be reused
-                            self._children[id_] = None
+        with (
+            self._prepare(fork_server, path, code, confined) as place,
+            fork_member(fork_server, member, peer_addresses, place) as child,
+        ):
+            assert child.pid  # waits until the process exists and can be killed
+            with self._lock:
+                if self._children.setdefault(id_, child) is None:
+                    return
+            with self._watch_memory(id_, member, child):
+                try:
+                    child.wait()
+                finally:
+                    with self._lock:  # its pid may soon be reused
+                        self._children[id_] = None
+
+    @contextmanager
+    def _prepare(
+        self, fork_server: ForkServer, path: Sequence[str], code: Mapping[str, Any], confined: ConfinedRun | None
+    ) -> Iterator[Place]:
+        if confined is not None:
+            with prepare_confined_member(confined, fork_server, path, code) as place:
+                yield place
+            return
+        with unpack_code(code) as copies:
+            # Ray puts the driver's folder first.
+            prepend_sys_path([relocate(folder, copies) for folder in self._environment.relocate(path)])
+            yield Place(folder=find_project(copies))
 
     def _watch_memory(self, id_: str, member: Member, child: Child) -> AbstractContextManager[None]:
         tag = member.environment[TAG_VARIABLE]
@@ -155,12 +172,17 @@ class Host:
         return probe_gpus(gpus, self._node_environment, self._memory.list_processes)
 
     def start_peer_host(
-        self, fork_server: ForkServer, member: Member, path: Sequence[str], code: Mapping[str, Any]
+        self,
+        fork_server: ForkServer,
+        member: Member,
+        path: Sequence[str],
+        code: Mapping[str, Any],
+        confined: ConfinedRun | None = None,
     ) -> str:
         """Start a member's helper process here and return its address. Raises like `run`."""
-        prepend_sys_path(self._stack.enter_context(unpack_code(self._environment.relocate(path), code)))
+        place = self._stack.enter_context(self._prepare(fork_server, path, code, confined))
         member = _add_tag(member)
-        child, address = fork_peer_host(fork_server, member, get_current_node().host)
+        child, address = fork_peer_host(fork_server, member, get_current_node().host, place)
         self._stack.enter_context(child)
         self._stack.enter_context(self._watch_memory("", member, child))
         return address

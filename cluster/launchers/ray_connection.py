@@ -19,7 +19,8 @@ from ripieno._shared.machine_size import measure_machine
 from ripieno.cluster.launchers.errors import ImageUnusable, NoCluster, StartFailed, TokenRefused, VersionUnsupported
 from ripieno.cluster.launchers.ray_log_file import log_ray_to_file
 from ripieno.cluster.launchers.ray_queries import keep_sigterm_handler, reload_ray_settings, require_head
-from ripieno.cluster.runtime_environment import PRIVATE_RAY_ENV, RunEnvironment
+from ripieno.cluster.launchers.service_connection import find_service
+from ripieno.cluster.runtime_environment import CONFINED_VARIABLE, PRIVATE_RAY_ENV, RunEnvironment
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.shared_memory_cleanup import reap
 
@@ -57,6 +58,8 @@ def connect_to_ray(
 ) -> Iterator[None]:
     """Connect to Ray for the duration of the context. Does nothing if this process is already connected.
 
+    A confined process has its launcher service connect to the controller's cluster instead.
+
     Args:
         address: host:port, or "auto" for a cluster running on this machine. None starts a private instance, which exits
             with this process even if it is killed.
@@ -68,6 +71,10 @@ def connect_to_ray(
         NoCluster, StartFailed, TokenRefused, ImageUnusable: The connection failed.
     """
     environment, private = RunEnvironment.get_active(), address is None or PRIVATE_RAY_ENV in os.environ
+    if (service := find_service(address)) is not None:
+        service.call("connect", None, image=environment.image)
+        yield
+        return
     if ray.is_initialized():
         if environment.image and ray.get_runtime_context().runtime_env.get("image_uri") != environment.image:
             raise ImageUnusable(
@@ -150,7 +157,8 @@ def make_ray_folder() -> Iterator[Path]:
 
     Ray makes that subfolder world-accessible. Folders left by killed processes are removed.
     """
-    parent = Path(gettempdir() if len(gettempdir()) <= LONGEST_PARENT else "/tmp")
+    short = Path("/tmp", Path(os.environ.get(CONFINED_VARIABLE, "")).name)
+    parent = Path(gettempdir()) if len(gettempdir()) <= LONGEST_PARENT else short
     with suppress(OSError):  # a process of a killed engine may still be writing
         reap(parent, PREFIX)
     folder = SharedFolder(parent / f"{PREFIX}{secrets.token_hex(4)}", create=True)

@@ -27,6 +27,7 @@ from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.gpu_probe import ProbeResult
 from ripieno.cluster.gpu_visibility import NO_GPUS, hides_unreserved_gpus
 from ripieno.cluster.launchers.cluster_state import parse_resources
+from ripieno.cluster.launchers.confined_members import ConfinedRun
 from ripieno.cluster.launchers.launcher_interface import (
     DRAIN_SIGNAL,
     Member,
@@ -106,6 +107,9 @@ class RayLauncher:
         placement: Strategy for required members. Under strict_pack they move together, and only after losing their
             node.
 
+    Attributes:
+        path, confined: For a launcher that serves a confined process: that process's `sys.path`, and its run.
+
     Raises:
         NoCluster, CannotFit, ClusterBusy: From `set_members`. None of the new members is started.
         EngineUnreachable: From `set_members`, for a required member. Close the launcher then.
@@ -122,6 +126,8 @@ class RayLauncher:
         self._address, self._code, self._waits = address, code, waits
         self._fork_server = fork_server or ForkServer.new()
         self._placement, self._can_move = placement, address is not None and placement != "strict_pack"
+        self.path: Sequence[str] | None = None
+        self.confined: ConfinedRun | None = None
         self._code_refs: Mapping[str, Any] = {}  # object references to `code`
         self._shared: list[Any] = []  # shared actors
         self._autoscaler = ""
@@ -237,6 +243,7 @@ class RayLauncher:
             for actor in self._shared:
                 ray.kill(actor)
             self._thread = None
+        self._code_refs = {}
         self._stack.close()
         _reenter_working_directory()
 
@@ -305,7 +312,7 @@ class RayLauncher:
 
     def _run(self, allocation: Allocation) -> Any:
         """Start a member. Return the call that first checks its connection to the engine, or None."""
-        member, path, id_ = allocation.member, list(sys.path), token_hex(8)
+        member, path, id_ = allocation.member, list(self.path or sys.path), token_hex(8)
         has_no_gpus = not (member.needs.gpu or member.borrows)
         if hides_unreserved_gpus() and has_no_gpus and not NO_GPUS.items() <= member.environment.items():
             member = replace(member, environment={**member.environment, **NO_GPUS})
@@ -318,11 +325,11 @@ class RayLauncher:
         )
         first, *others = actors
         nodes = [actor.node.remote() for actor in actors]
-        peer_addresses = [
-            actor.start_peer_host.remote(self._fork_server, member, path, self._code_refs) for actor in others
-        ]
+        arguments = self._fork_server, member, path, self._code_refs
+        options = {"confined": self.confined} if self.confined else {}
+        peer_addresses = [actor.start_peer_host.remote(*arguments, **options) for actor in others]
         check = first.check_engine.remote(member.engine) if member.engine else None
-        call_ref = first.run.remote(id_, self._fork_server, member, path, self._code_refs, *peer_addresses, after=check)
+        call_ref = first.run.remote(id_, *arguments, *peer_addresses, after=check, **options)
         self._running[call_ref] = launch = Launch(allocation, actors, nodes, time.monotonic(), id_, shared)
         if member.needed:
             self._awaited.append(launch)

@@ -28,6 +28,7 @@ from ripieno.cluster.launchers.cluster_state import PLANNED_DEATHS, ClusterState
 from ripieno.cluster.launchers.errors import NoCluster, VersionUnsupported
 from ripieno.cluster.launchers.launcher_interface import ResourceRequest
 from ripieno.cluster.launchers.ray_log_file import log_ray_to_file
+from ripieno.cluster.launchers.service_connection import find_service
 
 OLDEST_RAY = "2.53"
 CONNECT_TIMEOUT_S = 3.0
@@ -87,6 +88,17 @@ def keep_sigterm_handler() -> Iterator[None]:
             signal.raise_signal(signal.SIGTERM)
 
 
+def _ask_launcher(query: Callable[..., ClusterState]) -> Callable[..., ClusterState]:
+    @wraps(query)
+    def call(address: str, owner: str = "") -> ClusterState:
+        if (service := find_service(address)) is not None:
+            return service.call("read_cluster", ClusterState)
+        return query(address, owner)
+
+    return call
+
+
+@_ask_launcher
 @_prefer_private_api
 def read_cluster(address: str, owner: str = "") -> ClusterState:
     """Return the state of a cluster. Raises ClusterError.

@@ -59,6 +59,7 @@ from ripieno.orchestrator.cli.simulate_command import simulate
 from ripieno.orchestrator.cli.stacks_command import stacks
 from ripieno.orchestrator.cli.steer_command import steer
 from ripieno.orchestrator.cli.submit_command import submit
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import BadInput, JournalHeld, NoPlace, RipienoError
 from ripieno.orchestrator.runs.location.entry_points import PREDICT, RUN_COMMAND, RUN_SPEC, STORED_RUN, Call
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
@@ -289,7 +290,7 @@ def _prestart(prestart: Prestart, name: str | None, spec: Spec) -> ForkServer | 
 
     Resuming may re-execute this process with the run's hash seed, so nothing may be started before that.
     """
-    return prestart.begin(spec) if name is None or not (Path(spec.state) / name).exists() else None
+    return prestart.begin(spec) if name is None or RunFolder(Path(spec.state) / name).is_vacant() else None
 
 
 def _prestart_for_check(prestart: Prestart, spec: Spec) -> ForkServer | None:

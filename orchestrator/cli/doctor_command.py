@@ -11,10 +11,11 @@ import socket
 import sys
 import urllib.request
 from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPException
 from importlib.metadata import PackageNotFoundError, requires, version
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from packaging.requirements import Requirement
 
@@ -32,6 +33,9 @@ FASHION_MNIST = Path(os.environ.get("FASHION_MNIST", "/usr/share/datasets/fashio
 MULTI_NODE_HINT = (
     "To use several nodes, run `ray start --head` here and `ray start --address=HOST:6379` on each other node, then "
     "set RAY_ADDRESS"
+)
+UNCONFINED_ADVICE = (
+    "A controller starts no run of a `submit` user there. Fix the cause, or set isolation.trusted_users in its policy."
 )
 FIRST_DRIVERS = {12: 525, 13: 580}
 """By major version of CUDA."""
@@ -68,7 +72,8 @@ def run_checks(environment: Mapping[str, str] = os.environ) -> Iterator[Finding]
     yield _check_open_files()
     yield _check_gpus()
     yield from check_rdma()
-    yield _check_ray(environment)
+    yield (ray := _check_ray(environment))
+    yield from check_confinement(environment.get("RAY_ADDRESS", "") if ray.passed else "")
     yield _check_mlflow(environment)
     yield _check_controller(find_access_file(RUNS))
     yield _check_datasets()
@@ -253,6 +258,41 @@ def _check_cluster(address: str) -> Finding:
     )
 
 
+def check_confinement(address: str) -> Iterator[Finding]:
+    """Try each layer on this machine, or on each node of a cluster. Only a team's controller needs them."""
+    from ripieno.cluster.confinement.self_test import NONE, describe_layers
+
+    hosts = _describe_nodes_layers(address) if address else {describe_layers(): ["this machine"]}
+    for found, names in hosts.items():
+        where = ", ".join(sorted(names)[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+        is_needed = found.startswith(NONE) and (address or find_access_file(RUNS).exists())
+        yield Finding("confinement", f"{where}: {found}", UNCONFINED_ADVICE if is_needed else "")
+
+
+def _describe_nodes_layers(address: str) -> dict[str, list[str]]:
+    """Return each result with the hosts that have it."""
+    import ray
+
+    from ripieno.cluster.confinement.self_test import NONE, describe_layers
+    from ripieno.cluster.launchers.node_check import START_S, call_on_node
+    from ripieno.cluster.launchers.ray_authentication import is_open_to_all
+
+    def describe(node: Mapping[str, Any]) -> str:
+        try:
+            return str(call_on_node(describe_layers, node["NodeID"], 0, START_S))
+        except (OSError, ray.exceptions.RayError) as error:
+            return f"{NONE}it could not be tried ({str(error).strip().splitlines()[-1]})"
+
+    with ray.init(address, log_to_driver=False, logging_level="ERROR"), ThreadPoolExecutor(16) as threads:
+        if is_open_to_all(ray.get_runtime_context().gcs_address):
+            return {f"{NONE}Ray takes work without a token (see RAY_AUTH_MODE)": ["the cluster"]}
+        nodes = [node for node in ray.nodes() if node["Alive"]]
+        hosts: dict[str, list[str]] = {}
+        for node, found in zip(nodes, threads.map(describe, nodes), strict=True):
+            hosts.setdefault(found, []).append(node["NodeManagerHostname"])
+        return hosts
+
+
 def _check_mlflow(environment: Mapping[str, str]) -> Finding:
     uri = environment.get("MLFLOW_TRACKING_URI", "")
     if not uri:
@@ -283,7 +323,7 @@ def _is_reachable(uri: str) -> bool:
 
 
 def _check_controller(file: Path) -> Finding:
-    """Report who can submit to the controller. Submitted runs execute with the controller's permissions."""
+    """Report who can submit to the controller."""
     from ripieno.orchestrator.runs.client.controller_client import Client
     from ripieno.orchestrator.runs.client.errors import Refused
 

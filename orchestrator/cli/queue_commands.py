@@ -11,6 +11,7 @@ import typer
 
 from ripieno.orchestrator.cli.remote_commands import may_use_local_runs, should_ask_controller
 from ripieno.orchestrator.cli.shared_options import RUNS, State
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.runs.client.controller_client import Client
@@ -156,7 +157,7 @@ def filter_submitted(state: Path, conditions: Mapping[str, object]) -> Sequence[
 
     def is_candidate(run: SubmittedRun) -> bool:
         folder_agrees = run.status == "running" or (run.outcome is not None and run.outcome.outcome == run.status)
-        if (state / run.run).exists() and (folder_agrees or "status" not in facts):
+        if not RunFolder(state / run.run).is_vacant() and (folder_agrees or "status" not in facts):
             return False
         return facts.get("status", run.status) == run.status and facts.get("name", run.run) == run.run
 

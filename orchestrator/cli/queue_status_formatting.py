@@ -18,6 +18,7 @@ from ripieno.orchestrator.cli.run_output_formatting import (
     render_pairs,
     render_status,
 )
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.runs.client.response_types import SubmittedRun
 from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES, Status
 from ripieno.orchestrator.runs.terminal import terminal_display, text_and_json_output
@@ -87,7 +88,7 @@ def render_finished(run: SubmittedRun, folder: Path, extra_rows: Sequence[tuple[
         return Group(
             render_heading(run.run, run.status), "", render_pairs([*why, *extra_rows]), "", render_commands(commands)
         )
-    if folder.exists():
+    if not RunFolder(folder).is_vacant():
         return render_outcome(run.outcome, extra_rows, status=run.status, waited_s=waited_s)
     if run.outcome.model_file is not None:
         commands[:0] = build_commands(folder, [("download {} FOLDER", "model"), ("report {}", "report")])

@@ -7,9 +7,10 @@ from typing import Annotated, Literal, TypeVar
 from urllib.parse import urlsplit
 
 import structlog
-from pydantic import Field, ValidationError, field_validator
+from pydantic import AfterValidator, Field, ValidationError, field_validator
 from sqlalchemy import Column, MetaData, String, Table, Text, bindparam, delete, insert, select
 
+from ripieno.cluster.confinement.variables import NEVER_PASSED
 from ripieno.orchestrator.controller import prometheus_metrics
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.runs.client.errors import Refused
@@ -19,6 +20,15 @@ Count = Annotated[int, Field(ge=0, le=1_000_000)]
 Hours = Annotated[float, Field(ge=0, le=1e9)]
 Name = Annotated[str, Field(min_length=1, max_length=200)]
 _log = structlog.get_logger()
+
+
+def _require_absolute(path: str) -> str:
+    if not path.startswith("/") or "\0" in path:
+        raise ValueError(f"{path[:200]!r} must be an absolute path")
+    return path
+
+
+AbsolutePath = Annotated[str, AfterValidator(_require_absolute)]
 
 
 class AccountPolicy(Section):
@@ -77,8 +87,37 @@ class Webhook(Section):
         return url
 
 
+class Isolation(Section):
+    """What the runs of users below the operator's role may reach, besides their own folders and shared data.
+
+    Attributes:
+        read_paths, write_paths: Further paths. `{user}` stands for the name of the run's user.
+        hidden_paths: Paths that are not shared data.
+        variables: Further environment variables of the hosts, as names or patterns such as `AWS_*`.
+        images: The values that `environment.image` may have.
+        trusted_users: Users whose runs are not confined, or "*" for all.
+    """
+
+    read_paths: list[AbsolutePath] = Field(default=[])
+    write_paths: list[AbsolutePath] = Field(default=[])
+    hidden_paths: list[AbsolutePath] = Field(default=[])
+    variables: list[Name] = Field(default=[])
+    images: list[str] = Field(default=[])
+    trusted_users: list[Name] = Field(default=[])
+
+    @field_validator("variables")
+    @classmethod
+    def _check_variables(cls, names: list[str]) -> list[str]:
+        if refused := [name for name in names if name in NEVER_PASSED]:
+            raise ValueError(f"a run with {refused[0]} is not confined; remove it, or use trusted_users")
+        return names
+
+    def trusts(self, user: str) -> bool:
+        return user in self.trusted_users or "*" in self.trusted_users
+
+
 class TeamPolicy(Section):
-    """Limits, retention and webhooks.
+    """Limits, retention, webhooks and isolation.
 
     Attributes:
         default: Limits of every account, key by key, unless `accounts` or a command-line flag sets that key.
@@ -91,6 +130,7 @@ class TeamPolicy(Section):
     retention_days: float | None = Field(default=None, gt=0, le=36_500)
     reclaim_shares: bool = False
     webhooks: dict[Name, Webhook] = Field(default={})
+    isolation: Isolation = Isolation()
 
     def dump(self, *, with_urls: bool = True) -> str:
         """Return the keys that were set, as JSON. A webhook's URL is a secret."""
@@ -117,7 +157,8 @@ def parse_policy(text: bytes | str) -> TeamPolicy:
         for problem in error.errors():
             keys, message = problem["loc"], problem["msg"].removeprefix("Value error, ")
             if problem["type"] == "extra_forbidden":
-                section = TeamPolicy if len(keys) == 1 else Webhook if keys[0] == "webhooks" else AccountPolicy
+                sections: dict[int | str, type[Section]] = {"webhooks": Webhook, "isolation": Isolation}
+                section = TeamPolicy if len(keys) == 1 else sections.get(keys[0], AccountPolicy)
                 message = f"unknown key; use one of {', '.join(section.model_fields)}"
             problems.append(f"  {'.'.join(map(str, keys)) or 'the file'}: {message}")
         raise Refused("\n".join(["the policy is invalid and was not changed:", *problems])) from None

@@ -37,7 +37,7 @@ NO_NODES = Grant(0, ResourceRequest(), ())
 
 
 class AttachmentService(SubmissionService):
-    """The handlers. They are the only ones that accept a script's token."""
+    """The handlers. They accept a script's token."""
 
     _is_local: bool
 
@@ -141,6 +141,7 @@ class AttachmentService(SubmissionService):
             account=account,
             priority=spec.schedule.priority or (script.priority if script else 0),
             preemptible=spec.schedule.preemptible,
+            needs_confinement=script is not None and script.needs_confinement,
             attachment=Attachment(
                 caller.script, request.folder, request.session, division.borrowed, division.is_self_sufficient
             ),
@@ -167,7 +168,8 @@ def _record_script_run(script: RunFolder, run: str, folder: str) -> None:
     """Note where a script's run is, so that `search:NAME` finds it outside the controller's state folder."""
     with suppress(OSError):  # the run can still be named by its folder
         script.script_runs.mkdir(exist_ok=True)
-        write_durably(script.script_runs / run, [folder.encode()])
+        if not script.script_runs.is_symlink():
+            write_durably(script.script_runs / run, [folder.encode()])
 
 
 def _name_run(request: pb.AttachRequest, spec: Spec, caller: Caller, script: Entry | None) -> str:

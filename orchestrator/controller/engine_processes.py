@@ -6,27 +6,40 @@ import json
 import os
 import re
 import shlex
+import shutil
 import signal
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import Any, BinaryIO, NamedTuple, Protocol
 
+import msgspec
 import psutil
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.cluster.forkserver import ChildEnded, ForkServer, ForkServerUnavailable
 from ripieno.cluster.launchers import RayJobs
+from ripieno.cluster.launchers.clean_fork_server import CleanForkServer
+from ripieno.cluster.launchers.confined_start import Start, make_confined_command
 from ripieno.cluster.launchers.node_grant import GRANT_VARIABLE, Grant, encode_grant
 from ripieno.cluster.launchers.ray_reservations_and_actors import OWNER_VARIABLE
 from ripieno.cluster.node_memory.process_tags import TAG_VARIABLE, make_tag
-from ripieno.cluster.runtime_environment import ENGINE_VARIABLE, SUBMITTED_VARIABLE
+from ripieno.cluster.runtime_environment import ENGINE_VARIABLE, PRIVATE_RAY_ENV, SUBMITTED_VARIABLE
+from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.engine_memory import ENGINE_MEMORY, RESERVED_BYTES
 from ripieno.orchestrator.controller.node_pools import make_label_selector, parse_host_labels
 from ripieno.orchestrator.controller.run_accounting import build_usage_tags
+from ripieno.orchestrator.controller.run_confinement import (
+    HINT_START,
+    HINTS,
+    HOMES,
+    RunConfinement,
+    remove_unused_folders,
+    write_run_access,
+)
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_submission import (
     get_submitted_code,
@@ -36,6 +49,7 @@ from ripieno.orchestrator.controller.run_submission import (
     release_code,
 )
 from ripieno.orchestrator.engine.storage.code_copies import find_latest_version
+from ripieno.orchestrator.engine.storage.engine_files import get_own_folder, locate_engine_files
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import list_run_folders
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, write_durably
@@ -65,6 +79,7 @@ from ripieno.orchestrator.tracking.params_and_tags import encode_queue_tags
 STARTED_S = 0.02  # tolerance when comparing process creation times
 
 ENTRY = "ripieno.orchestrator.cli.forkserver_entry_point:command"
+CONFINED_ENTRY = "ripieno.orchestrator.cli.forkserver_entry_point:confined_command"
 
 MODULES = (
     "ripieno.orchestrator.cli.foreground_run",
@@ -80,11 +95,13 @@ MODULES = (
     "ripieno.orchestrator.tracking.code_upload",
     "ripieno.orchestrator.tracking.dataset_description",
     "ripieno.orchestrator.cli.engine_preload",
+    "ripieno.cluster.launchers.confined_start",
 )
 """Modules that an engine, its workers and its MLflow writer import. All runs share their memory."""
 
 
 TAIL_BYTES = 1 << 18
+DENIAL_BYTES = 1 << 13
 _FATAL = "Fatal Python error: "
 _STACK_DUMP = re.compile(
     r"\s|$|\*\*\* |PC: @|(Current t|T)hread 0x|Stack \(most recent|Extension modules:|Python runtime state:"
@@ -152,6 +169,23 @@ def start_warm_fork_server() -> Iterator[ForkServer]:
         yield fork_server
 
 
+def make_clean_fork_server(folder: Path) -> CleanForkServer:
+    """Return the counterpart of `start_warm_fork_server` for the confined engines of the queue in this folder."""
+    return CleanForkServer(MODULES, build_base_environment(threads=1, hashed_by=get_hash_seed()), folder / HOMES)
+
+
+class _Command(NamedTuple):
+    """An engine's arguments, its variables, and the folders of its code."""
+
+    words: Sequence[str]
+    variables: Mapping[str, str]
+    path: Sequence[str]
+
+    @property
+    def environment(self) -> Mapping[str, str]:
+        return {"PYTHONPATH": os.pathsep.join([make_pythonpath_env()["PYTHONPATH"], *self.path]), **self.variables}
+
+
 class LocalEngines:
     """Engines on this machine, each in its own session.
 
@@ -160,6 +194,7 @@ class LocalEngines:
         fork_server: The fork server; see `start_warm_fork_server`.
         parts: All node pools of the cluster.
         ray: Returns extra environment variables for connecting to Ray. Raises OSError if Ray is unreachable.
+        confinement, clean_server: Without them, a run that needs confinement does not start.
     """
 
     def __init__(
@@ -168,8 +203,11 @@ class LocalEngines:
         fork_server: ForkServer,
         parts: Collection[str] = (),
         ray: Callable[[], Mapping[str, str]] = dict,
+        confinement: RunConfinement | None = None,
+        clean_server: CleanForkServer | None = None,
     ) -> None:
         self._folder, self._fork_server, self._parts, self._ray = folder, fork_server, parts, ray
+        self._confinement, self._clean_server = confinement, clean_server
 
     def explain_unavailable(self) -> str:
         try:
@@ -181,29 +219,48 @@ class LocalEngines:
     def start(self, entry: Entry, grant: Grant | None = None) -> Process:
         if (found := find_local_engine(entry)) is not None:
             return _identify_process(found)
-        words, environment = self._build_command(entry, grant)
-        with (
-            private_files(),
-            Path(os.devnull).open() as devnull,
-            get_log_path(self._folder, entry.run).open("ab") as output,
-        ):
+        command, start = self._prepare(entry, grant)
+        with private_files(), get_log_path(self._folder, entry.run).open("ab") as output, ExitStack() as stack:
+            options: dict[str, Any] = {"name": "ripieno engine", "folder": locate_code(self._folder, entry).cwd}
+            own = {TAG_VARIABLE: str(make_tag())}
+            if start is None:
+                server, entry_point, argument = self._fork_server, ENTRY, json.dumps(command.words)
+                stdin = stack.enter_context(Path(os.devnull).open("rb"))
+                own |= {**command.environment, **self._ray(), NAME_VARIABLE: server.name}
+                options["path"] = own["PYTHONPATH"].split(os.pathsep)
+            else:
+                assert self._clean_server is not None
+                server, entry_point = self._clean_server.warm_up(start.confinement.variables), CONFINED_ENTRY
+                trusted = {**os.environ, **self._ray()}
+                argument = msgspec.json.encode((command.words, start, trusted.get("RAY_ADDRESS", ""))).decode()
+                stdin = stack.enter_context(_open_in_memory(json.dumps(trusted).encode()))
+                options["inheritance"] = self._clean_server.make_inheritance()
+            streams = stdin.fileno(), output.fileno(), output.fileno()
             try:
-                with self._fork_server.fork(
-                    ENTRY,
-                    json.dumps(words),
-                    name="ripieno engine",
-                    path=environment["PYTHONPATH"].split(os.pathsep),
-                    environment={**environment, NAME_VARIABLE: self._fork_server.name, TAG_VARIABLE: str(make_tag())},
-                    folder=locate_code(self._folder, entry).cwd,
-                    streams=(devnull.fileno(), output.fileno(), output.fileno()),
-                    outlives=True,
+                with server.fork(
+                    entry_point, argument, environment=own, streams=streams, outlives=True, **options
                 ) as child:
                     return _identify_process(psutil.Process(child.pid))
             except (ForkServerUnavailable, ChildEnded, psutil.NoSuchProcess) as error:
                 raise OSError(f"could not start the engine process: {error}") from error
 
-    def _build_command(self, entry: Entry, grant: Grant | None = None) -> tuple[Sequence[str], Mapping[str, str]]:
-        """Write the spec file and the working directory, and return the engine's arguments and extra environment."""
+    def _prepare(self, entry: Entry, grant: Grant | None) -> tuple[_Command, Start | None]:
+        """Write an engine's files, and return its command, and its limits if it is confined. Raises OSError."""
+        own_folder = get_own_folder(self._folder, entry.run)
+        if entry.needs_confinement and self._confinement is None:
+            raise OSError("this controller cannot confine runs")
+        if self._confinement is None or not self._confinement.applies_to(entry):
+            shutil.rmtree(own_folder, ignore_errors=True)
+            return self._build_command(entry, grant, self._folder / FILE), None
+        with private_files():
+            own_folder.mkdir(parents=True, exist_ok=True)
+        command = self._build_command(entry, grant, write_run_access(self._folder, entry))
+        is_private = {name: value for name, value in self._ray().items() if name == PRIVATE_RAY_ENV}
+        self._confinement.make_folders(entry)
+        return command, self._confinement.describe(entry, {**command.variables, **is_private}, command.path)
+
+    def _build_command(self, entry: Entry, grant: Grant | None, access_file: Path) -> _Command:
+        """Write the spec file and the working directory."""
         folders = prepare_code(self._folder, entry)
         spec, refusal = get_spec_path(self._folder, entry.run), get_refusal_path(self._folder, entry.run)
         data = dict(upgrade(entry.spec))
@@ -215,24 +272,24 @@ class LocalEngines:
             get_report_path(self._folder, entry.run).unlink(missing_ok=True)
             self._reset_start_report(entry)
             write_durably(spec, [json.dumps(data).encode()])
-        path = [make_pythonpath_env()["PYTHONPATH"], folders.spec_folder]
+        path = [folders.spec_folder]
         if code := find_latest_version(get_submitted_code(self._folder, entry.run).absolute()):
             path.append(str(code))
-        return ["--refusal-file", str(refusal), "run", str(spec), "--name", entry.run, "--resume"], {
-            "PYTHONPATH": os.pathsep.join(path),
-            ENGINE_VARIABLE: str(self._folder / FILE),
+        words = ["--refusal-file", str(refusal), "run", str(spec), "--name", entry.run, "--resume"]
+        variables = {
+            ENGINE_VARIABLE: str(access_file),
             SUBMITTED_VARIABLE: repr(entry.submitted_s),
             OWNER_VARIABLE: f"{name_owner(self._folder)}-{entry.run}",
             NODES_VARIABLE: json.dumps(
                 {**make_label_selector(entry.part, self._parts), **parse_host_labels(entry.kind)}
             ),
             GRANT_VARIABLE: encode_grant(grant),
-            **self._ray(),
             **make_submission_environment(self._folder, entry),
             **encode_queue_tags(
                 entry.user, entry.waited_s, entry.evictions, entry.part, build_usage_tags(entry, entry.changed_s)
             ),
         }
+        return _Command(words, variables, path)
 
     def _reset_start_report(self, entry: Entry) -> None:
         """Write the report of a new engine, unless a former leader has already made this start."""
@@ -258,9 +315,25 @@ class LocalEngines:
 
     def end(self, entry: Entry) -> EngineExit:
         ended = self._read_exit(entry)
+        if get_own_folder(self._folder, entry.run).is_dir():
+            remove_unused_folders(Path(entry.spec["state"]), entry.run)
+            ended = self._explain_denial(entry, ended)
         if ended.outcome:  # the commands of an engine that died may still be writing
             release_code(self._folder, entry.run)
         return ended._replace(start=load_start_report(get_start_report_path(self._folder, entry.run)))
+
+    def _explain_denial(self, entry: Entry, ended: EngineExit) -> EngineExit:
+        """Add the remedy to the reason and the log of a run that has failed because it is confined."""
+        if ended.outcome not in ("", "failed"):
+            return ended
+        with suppress(OSError), get_log_path(self._folder, entry.run).open("rb+") as log:
+            log.seek(max(0, log.seek(0, os.SEEK_END) - DENIAL_BYTES))
+            output = log.read().decode(errors="replace").rpartition(HINT_START)[2]
+            for signs, hint in HINTS.items():
+                if any(sign in text for sign in signs for text in (ended.reason, output)):
+                    log.write(f"{hint}.\n".encode())
+                    return ended._replace(reason=f"{ended.reason[:MAX_REASON_CHARS].rstrip('.')}. {hint}")
+        return ended
 
     def _read_exit(self, entry: Entry) -> EngineExit:
         try:
@@ -288,12 +361,12 @@ class LocalEngines:
 
 def get_spec_path(folder: Path, run: str) -> Path:
     """Return the path of a run's spec file, which is rewritten for each engine."""
-    return folder / "engines" / f"{run}.json"
+    return locate_engine_files(folder, run) / f"{run}.json"
 
 
 def get_refusal_path(folder: Path, run: str) -> Path:
     """Return the path of the file that says why an engine rejected its run, or was ended for lack of memory."""
-    return folder / "engines" / f"{run}.refusal"
+    return locate_engine_files(folder, run) / f"{run}.refusal"
 
 
 def get_start_report_path(folder: Path, run: str) -> Path:
@@ -301,9 +374,21 @@ def get_start_report_path(folder: Path, run: str) -> Path:
     return locate_start_report(get_refusal_path(folder, run))
 
 
+def get_limits_path(folder: Path, run: str) -> Path:
+    """Return the path of the `Start` of a confined engine that is a Ray job."""
+    return folder / "engines" / f"{run}.limits"
+
+
 def get_log_path(folder: Path, run: str) -> Path:
     """Return the path of the log that all engines of a run append to."""
     return folder / f"{run}.log"
+
+
+def _open_in_memory(content: bytes) -> BinaryIO:
+    file = os.fdopen(os.memfd_create("ripieno"), "rb+", buffering=0)
+    file.write(content)
+    file.seek(0)
+    return file
 
 
 def _get_run_folder(entry: Entry) -> RunFolder:
@@ -388,19 +473,28 @@ class RayJobEngines(LocalEngines):
     """
 
     def __init__(
-        self, folder: Path, jobs: RayJobs, parts: Collection[str], ray: Callable[[], Mapping[str, str]]
+        self,
+        folder: Path,
+        jobs: RayJobs,
+        parts: Collection[str],
+        ray: Callable[[], Mapping[str, str]],
+        confinement: RunConfinement | None = None,
     ) -> None:
-        super().__init__(folder, ForkServer.new(), parts, ray)
+        super().__init__(folder, ForkServer.new(), parts, ray, confinement)
         self._jobs = jobs
 
     def start(self, entry: Entry, grant: Grant | None = None) -> Process:
         """Submit the engine. Idempotent until the entry changes."""
-        words, environment = self._build_command(entry, grant)
-        command, log = (
-            shlex.join(make_python_command("ripieno", *words)),
-            shlex.quote(str(get_log_path(self._folder, entry.run))),
-        )
-        script = f"cd {shlex.quote(locate_code(self._folder, entry).cwd)} && exec {command} >>{log} 2>&1"
+        command, start = self._prepare(entry, grant)
+        words, environment = make_python_command("ripieno", *command.words), command.environment
+        if start is not None:  # Ray gives the job's variables to its own workers too
+            file = get_limits_path(self._folder, entry.run)
+            with private_files():
+                file.parent.mkdir(exist_ok=True)
+                write_durably(file, [msgspec.json.encode(start)])
+            words, environment = make_confined_command(file, *words), make_pythonpath_env()
+        log = shlex.quote(str(get_log_path(self._folder, entry.run)))
+        script = f"cd {shlex.quote(locate_code(self._folder, entry).cwd)} && exec {shlex.join(words)} >>{log} 2>&1"
         self._jobs.submit(_make_job_id(entry.run, entry.since_s), script, environment, RESERVED_BYTES)
         return Process(RAY_JOB_PID, entry.since_s)
 

@@ -37,7 +37,8 @@ from ripieno.orchestrator.controller.node_table import load_ordered_nodes
 from ripieno.orchestrator.controller.page_process import PageProcess
 from ripieno.orchestrator.controller.ray_jobs_api.job_service import RayJobService
 from ripieno.orchestrator.controller.remote_command_service import CommandService
-from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, require_role
+from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, require_permission, require_role
+from ripieno.orchestrator.controller.run_confinement import RunConfinement, renew_run_access
 from ripieno.orchestrator.controller.run_descriptions import RunDescriber
 from ripieno.orchestrator.controller.run_queue import Entry, Queue, has_allocation
 from ripieno.orchestrator.controller.run_submission import copy_submitted_code, lock_name
@@ -126,6 +127,7 @@ def serve_rpcs(
 
                 notify(f"taking Ray jobs at {stack.enter_context(serve_ray_jobs(service, settings.ray_jobs))}")
             Access(address, token, certificate).write(file)
+            renew_run_access(queue)
             yield address
     finally:
         server.stop(STOP_S).wait()
@@ -145,6 +147,7 @@ class _Service(AdminService, AttachmentService, CommandService, RayJobService):
         self._rules, self._dashboard = settings.rules, settings.dashboard
         self._local_tracking = settings.tracking
         self._tracking = settings.tracking and resolve_tracking_uri(settings.tracking)
+        self._confinement = RunConfinement(queue, self._tracking)
         self._packages = Packages(queue.folder / PACKAGES)
         self._describer = RunDescriber(queue.state, heartbeats)
         self._is_local = settings.is_local
@@ -205,8 +208,12 @@ class _Service(AdminService, AttachmentService, CommandService, RayJobService):
     def Upload(self, request: pb.UploadRequest, _: Caller) -> pb.UploadResponse:
         return pb.UploadResponse(bytes=self._packages.take(request.package, request.size, request.offset, request.data))
 
-    @require_role(Role.OPERATE, audited=False, metered=False)
-    def Beat(self, request: pb.Progress, _: Caller) -> pb.HeartbeatResponse:
+    @require_role(Role.VIEW, audited=False, metered=False, for_scripts=True)
+    def Beat(self, request: pb.Progress, caller: Caller) -> pb.HeartbeatResponse:
+        if caller.script and caller.script == request.run:  # a confined engine
+            request = self._restrict_progress(request, request.run, self._heartbeats.get_grant(request.run))
+        else:
+            require_permission(caller, Role.OPERATE)
         return pb.HeartbeatResponse(
             workers=self._heartbeats.record(request),
             stop=self._heartbeats.stopped(request.run),

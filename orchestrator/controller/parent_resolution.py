@@ -107,7 +107,7 @@ def _must_wait(reference: RunReference, parent: Entry, folder: Path, *, is_submi
     if is_explicit and parent.run != reference.run:
         raise Refused(f"{reference} names a stage; wait for its whole chain, {parent.run}, instead")
     if reference.so_far and parent.status is not Status.DONE:
-        if parent.attachment is None and not folder.exists():
+        if parent.attachment is None and RunFolder(folder).is_vacant():
             raise Refused(
                 f"{reference} has not started, so it has no trials so far; remove merge.so_far to wait for it"
             )

@@ -13,18 +13,23 @@ import subprocess
 import time
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from threading import Lock, Timer
 from typing import NamedTuple
 
 import grpc
+import msgspec
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
+from ripieno.cluster.launchers.confined_start import Start, make_confined_command
 from ripieno.orchestrator.controller.auth import Caller, Role
 from ripieno.orchestrator.controller.rpc_authorization import GuardedService, require_role
+from ripieno.orchestrator.controller.run_confinement import RunConfinement
 from ripieno.orchestrator.controller.run_queue import Entry
 from ripieno.orchestrator.controller.run_submission import make_secrets_environment
+from ripieno.orchestrator.engine.storage.outside_links import OUTPUTS, OutsideLink, require_no_outside_links
 from ripieno.orchestrator.engine.storage.run_folder import STAGE_NAME_PATTERN, RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import DEFAULT_STATE, LAST, NoSuchRun, find_run
 from ripieno.orchestrator.runs.client.credentials_file import VARIABLE
@@ -120,6 +125,7 @@ class CommandService(GuardedService):
     """The RPC handler for commands."""
 
     _tracking: str | None
+    _confinement: RunConfinement
     _slots = _Slots()
 
     def Execute(self, request: pb.ExecuteRequest, context: grpc.ServicerContext) -> Iterator[pb.ExecuteResponse]:
@@ -144,19 +150,24 @@ class CommandService(GuardedService):
         if len(request.runs) + len(request.options) > MAX_ARGUMENTS:
             raise Refused(f"a command may have at most {MAX_ARGUMENTS} arguments")
         environment = {"MLFLOW_TRACKING_URI": self._tracking} if self._tracking else {}
+        confined = None
         if request.command == "download" and len(request.runs) == 1 and is_mlflow_reference(request.runs[0]):
             runs = [*request.runs]
         else:
             runs = [self._resolve_run(name, caller) for name in request.runs]
+            for run in runs:
+                require_no_outside_links(self._queue.state / run, () if command.audited else OUTPUTS)
             for run in runs if command.audited else ():
                 entry = self._find_owner_entry(run)
                 if command.runs_code or command.private_effect:
                     _require_owner(request.command, run, entry, caller)
                 environment |= make_secrets_environment(self._queue.folder, entry.run) if entry else {}
+                if command.runs_code and entry and self._confinement.applies_to(entry):
+                    confined = self._confinement.describe(entry, environment)
         words = [*request.command.split(), *runs, *command.fixed, *request.options]
         if command.audited:
             self.users.audit_action(caller.user, request.command, " ".join(runs))
-        return self._stream(words, environment, request.target, caller.user, command.runs_code)
+        return self._stream(words, environment, request.target, caller.user, command.runs_code, confined)
 
     def _resolve_run(self, name: str, caller: Caller) -> str:
         """Return the full name of a run that has started. `last` is the caller's latest submission."""
@@ -180,7 +191,13 @@ class CommandService(GuardedService):
         return self._queue.find(run) or (self._queue.find(stage["chain"]) if stage else None)
 
     def _stream(
-        self, words: Sequence[str], environment: Mapping[str, str], target: str, user: str, runs_code: bool
+        self,
+        words: Sequence[str],
+        environment: Mapping[str, str],
+        target: str,
+        user: str,
+        runs_code: bool,
+        confined: Start | None,
     ) -> Generator[pb.ExecuteResponse, None, None]:
         """Yield a command's output, then its files, then its exit code. `target` is the user's name for `OUTPUT`."""
         with self._slots.hold(user, runs_code) as free:
@@ -188,10 +205,11 @@ class CommandService(GuardedService):
                 yield pb.ExecuteResponse(busy=True)
                 return
             with TemporaryDirectory(prefix="ripieno-command-", ignore_cleanup_errors=True) as name:
-                folder = Path(name)
+                folder = Path(name, "work")
+                folder.mkdir()
                 (folder / DEFAULT_STATE).symlink_to(self._queue.state)  # so that suggested commands have no --state
                 deadline_s = time.monotonic() + TIME_LIMIT_S
-                with _start(words, folder, environment) as process:
+                with _start(words, folder, environment, confined) as process:
                     for stream, text in _read_output(process):
                         shown = text.replace(OUTPUT.encode(), target.encode())
                         yield (
@@ -205,7 +223,7 @@ class CommandService(GuardedService):
                             yield pb.ExecuteResponse(stderr=message.encode(), exit_code=1)
                             return
                     code = process.wait()
-                yield from () if code else _read_files(folder / OUTPUT)
+                yield from () if code else _read_files(folder / OUTPUT, folder.resolve() if confined else Path("/"))
                 yield pb.ExecuteResponse(exit_code=code)
 
 
@@ -219,11 +237,19 @@ def _require_owner(command: str, run: str, entry: Entry | None, caller: Caller) 
 
 
 @contextmanager
-def _start(words: Sequence[str], folder: Path, environment: Mapping[str, str]) -> Iterator[subprocess.Popen[bytes]]:
+def _start(
+    words: Sequence[str], folder: Path, environment: Mapping[str, str], confined: Start | None
+) -> Iterator[subprocess.Popen[bytes]]:
     """Run `ripieno` during the block, which also ends when the client disconnects."""
     inherited = {name: value for name, value in os.environ.items() if name != VARIABLE}
+    command = make_python_command("ripieno", *words)
+    if confined is not None:
+        limits = replace(confined.confinement, write=[*confined.confinement.write, str(folder)])
+        file = folder.with_name("limits")
+        file.write_bytes(msgspec.json.encode(confined._replace(confinement=limits)))
+        command, environment = make_confined_command(file, *command), {}  # the file has the run's variables
     with subprocess.Popen(
-        make_python_command("ripieno", *words),
+        command,
         cwd=folder,
         env={**inherited, **make_pythonpath_env(), **environment, "XDG_STATE_HOME": str(folder)},
         stdin=subprocess.DEVNULL,
@@ -258,8 +284,11 @@ def _read_output(process: subprocess.Popen[bytes]) -> Iterator[tuple[str, bytes]
                 yield "stdout", b""
 
 
-def _read_files(output: Path) -> Iterator[pb.ExecuteResponse]:
+def _read_files(output: Path, allowed: Path) -> Iterator[pb.ExecuteResponse]:
     for path in filter(Path.is_file, [output, *sorted(output.rglob("*"))]):
+        if not path.resolve().is_relative_to(allowed):
+            yield pb.ExecuteResponse(stderr=f"{OutsideLink(path.name)}\n".encode())
+            continue
         yield pb.ExecuteResponse(file=str(path.relative_to(output)))
         with path.open("rb") as file:
             while data := file.read(CHUNK_BYTES):

@@ -12,6 +12,7 @@ import structlog
 from ripieno.orchestrator.controller.admin_settings import TeamPolicy, load_setting
 from ripieno.orchestrator.controller.auth import UserStore
 from ripieno.orchestrator.controller.engine_processes import (
+    get_limits_path,
     get_log_path,
     get_refusal_path,
     get_spec_path,
@@ -26,6 +27,7 @@ from ripieno.orchestrator.controller.run_submission import (
     reveal_secrets,
 )
 from ripieno.orchestrator.controller.uploaded_code_store import NAME, PACKAGES, Packages
+from ripieno.orchestrator.engine.storage.engine_files import get_own_folder
 from ripieno.orchestrator.engine.storage.private_working_directory import UNPACKED, PrivateDirectory
 from ripieno.orchestrator.engine.storage.run_index import INDEX_FILE
 from ripieno.orchestrator.errors import RipienoError
@@ -106,6 +108,7 @@ def _remove_controller_files(queue: Queue, entry: Entry) -> None:
     get_private_directory(queue.folder, entry.run).remove()
     shutil.rmtree(get_submitted_code(queue.folder, entry.run), ignore_errors=True)
     getters = (
+        get_limits_path,
         get_log_path,
         get_spec_path,
         get_refusal_path,
@@ -116,6 +119,7 @@ def _remove_controller_files(queue: Queue, entry: Entry) -> None:
     legacy_spec = queue.folder / f"{entry.run}.json"
     for file in {legacy_spec, *(get(queue.folder, entry.run) for get in getters)} - {queue.folder / FILE}:
         file.unlink(missing_ok=True)
+    shutil.rmtree(get_own_folder(queue.folder, entry.run), ignore_errors=True)
 
 
 def _is_due(due_s: float, now_s: float) -> bool:

@@ -10,6 +10,7 @@ from msgspec import structs
 
 from ripieno.cluster.launchers import matches_labels
 from ripieno.orchestrator.controller import prometheus_metrics
+from ripieno.orchestrator.controller.confinement_obstacles import ConfinementObstacles
 from ripieno.orchestrator.controller.heartbeats import Heartbeats, HeartbeatState
 from ripieno.orchestrator.controller.node_monitor import NodeMonitor
 from ripieno.orchestrator.controller.node_pools import KINDS, get_resource_kind, match_pools, parse_host_labels
@@ -66,8 +67,15 @@ class Planner:
     """The planner of one leader."""
 
     def __init__(
-        self, queue: Queue, policy: Policy, heartbeats: Heartbeats, nodes: NodeMonitor, tracker: PlacementTracker
+        self,
+        queue: Queue,
+        policy: Policy,
+        heartbeats: Heartbeats,
+        nodes: NodeMonitor,
+        tracker: PlacementTracker,
+        obstacles: ConfinementObstacles,
     ) -> None:
+        self._obstacles = obstacles
         self._queue = queue
         self._policy = policy
         self._heartbeats = heartbeats
@@ -201,6 +209,8 @@ class Planner:
             if run.id in avoided or run.id in self._tracker.refused:
                 excluded = run.excluded.union(self._tracker.refused.get(run.id, ()))
                 run = structs.replace(run, avoided=frozenset(avoided.get(run.id, ())), excluded=excluded)
+            if self._obstacles.unfit_nodes and self._obstacles.is_confined(entry):
+                run = structs.replace(run, excluded=run.excluded.union(self._obstacles.unfit_nodes))
             runs.append(run)
         return runs
 

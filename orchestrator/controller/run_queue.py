@@ -182,6 +182,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         after: The runs that must be done before this one starts.
         is_blocked: The controller has not yet seen all of those done.
         ledger: What the run has lost, and what was measured about it.
+        needs_confinement: A user below the operator's role has submitted it.
         damage: What is wrong with the stored record, whose unreadable fields then have defaults. Not stored.
     """
 
@@ -224,6 +225,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     after: tuple[str, ...] = ()
     is_blocked: bool = False
     ledger: Ledger = EMPTY_LEDGER
+    needs_confinement: bool = False
     damage: str = ""
 
     @property
@@ -337,6 +339,7 @@ _TABLE = Table(
     Column("after", Text, nullable=False),
     Column("is_blocked", Boolean, nullable=False),
     Column("ledger", Text, nullable=False),
+    Column("needs_confinement", Boolean, nullable=False),
 )
 _JSON_FIELDS = ("spec", "attachment", "after")
 _FIELDS = tuple(str(column.name) for column in _TABLE.columns if column.name != "number")

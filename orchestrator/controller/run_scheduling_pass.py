@@ -19,6 +19,7 @@ from ripieno.orchestrator.controller.autoscaling import (
 )
 from ripieno.orchestrator.controller.blocked_runs import review_blocked_runs
 from ripieno.orchestrator.controller.cluster_capacity import build_local_node, count_taken
+from ripieno.orchestrator.controller.confinement_obstacles import ConfinementObstacles
 from ripieno.orchestrator.controller.engine_processes import Engines
 from ripieno.orchestrator.controller.heartbeats import Heartbeats, QueueOrder
 from ripieno.orchestrator.controller.node_monitor import NodeMonitor, NodeSettings
@@ -69,6 +70,7 @@ class Controller:
         limits: Limits = NO_LIMITS,
         growth: Autoscaling | None = None,
         nodes: NodeSettings = OWN_MACHINE,
+        obstacles: ConfinementObstacles | None = None,
     ) -> None:
         self._queue = queue
         self._engines = engines
@@ -80,7 +82,8 @@ class Controller:
         self._nodes = NodeMonitor(queue, nodes)
         self._runs = RunTransitions(queue, engines, heartbeats, self._nodes, limits)
         self._tracker = PlacementTracker(self._nodes, self._runs, heartbeats)
-        self._planner = Planner(queue, policy, heartbeats, self._nodes, self._tracker)
+        self._obstacles = obstacles or ConfinementObstacles(queue)
+        self._planner = Planner(queue, policy, heartbeats, self._nodes, self._tracker, self._obstacles)
         self._ray_jobs = RayJobGrowth(queue, self._runs)
 
     def reconcile(self, now_s: float) -> None:
@@ -165,6 +168,9 @@ class Controller:
     def _schedule(self, active: Sequence[Entry], now_s: float) -> None:
         limits = self._runs.limits
         eligible, deferred = apply_guarantees(active, limits)
+        held = self._obstacles.review(eligible, self._nodes.present, limits.policy.isolation, now_s)
+        self._queue.explain({entry.run: why for entry in eligible if (why := held.get(entry.run)) and why != entry.why})
+        eligible = [entry for entry in eligible if entry.run not in held]
         self._queue.explain(deferred)
         max_capacity = get_max_capacity(self._capacity, self._growth.limits)
         schedule = self._planner.plan(eligible, limits, self._capacity, max_capacity, now_s)
@@ -205,6 +211,8 @@ class Controller:
                     why = f"{entry.account} has used its limit of {hours:g} {kind}-hours in the last 30 days"
                 else:
                     why = explain_wait(entry, run, schedule.plan, summary, limits.get_quota(kind), waiting)
+                if self._obstacles.is_confined(entry):
+                    why += self._obstacles.describe_unfit_nodes()
                 outlook = self._growth.outlooks.get(run.id)
                 reasons[run.id] = f"{why}; {outlook.cause}" if outlook else why
                 waiting += 1

@@ -179,6 +179,8 @@ def submit(
         Refused: The code or environment differs, and the run is active or done.
     """
     changes = {} if known is None else plan_changes(queue, known, entry)
+    if known is not None and entry.needs_confinement and not known.needs_confinement:  # before it has the new code
+        queue.change(entry.run, needs_confinement=True)
     spec = entry.spec if known is None else changes.get("spec", reveal_secrets(queue.folder, known, entry).spec)
     stored = withhold_secrets(queue.folder, entry.run, spec, submission)
     files = RunFolder(queue.state / entry.run)

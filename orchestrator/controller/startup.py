@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from ripieno.cluster.launchers import RayJobs, get_dashboard_address, use_shared_ray
-from ripieno.cluster.launchers.node_check import NodeCheck
+from ripieno.cluster.launchers.node_check import TRIAL_OF_CONFINEMENT, NodeCheck
+from ripieno.cluster.launchers.ray_authentication import is_open_to_all
 from ripieno.cluster.launchers.ray_demand import Demand
 from ripieno.cluster.worker_connections import Address
-from ripieno.orchestrator.controller.admission_control import AdmissionRules
+from ripieno.orchestrator.controller.admission_control import AdmissionRules, resolve_tracking_uri
 from ripieno.orchestrator.controller.autoscaling import Autoscaling
 from ripieno.orchestrator.controller.cluster_capacity import (
     Capacity,
@@ -21,9 +22,11 @@ from ripieno.orchestrator.controller.cluster_capacity import (
     get_local_capacity,
     watch_cluster_capacity,
 )
+from ripieno.orchestrator.controller.confinement_obstacles import ClusterTrials, ConfinementObstacles
 from ripieno.orchestrator.controller.engine_processes import (
     LocalEngines,
     RayJobEngines,
+    make_clean_fork_server,
     name_owner,
     start_warm_fork_server,
 )
@@ -31,6 +34,7 @@ from ripieno.orchestrator.controller.grpc_service import ServiceSettings
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.main_loop import serve
 from ripieno.orchestrator.controller.node_monitor import NodeSettings
+from ripieno.orchestrator.controller.run_confinement import RunConfinement
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import Controller
 from ripieno.orchestrator.controller.scheduling import POLICIES
@@ -90,14 +94,18 @@ def run_controller(queue: Queue, capacity: Capacity, options: ControllerOptions,
     with (
         use_shared_ray(ray_file) if is_local else nullcontext(partial(check_ray_reachable, address)) as ray,
         nullcontext() if options.engines_on_ray else start_warm_fork_server() as fork_server,
+        closing(make_clean_fork_server(queue.folder)) as clean_server,
     ):
 
         def make_controller(fenced: Queue, heartbeats: Heartbeats) -> Controller:
+            confinement = RunConfinement(queue, options.tracking and resolve_tracking_uri(options.tracking))
             engines = (
-                RayJobEngines(queue.folder, RayJobs(address), capacity.total, ray)
+                RayJobEngines(queue.folder, RayJobs(address), capacity.total, ray, confinement)
                 if fork_server is None
-                else LocalEngines(queue.folder, fork_server, capacity.total, ray)
+                else LocalEngines(queue.folder, fork_server, capacity.total, ray, confinement, clean_server)
             )
+            trials = ClusterTrials(partial(TRIAL_OF_CONFINEMENT.start, address), partial(is_open_to_all, address))
+            warm_up = clean_server.warm_up if fork_server else None
             policy, autoscaling = (
                 POLICIES[options.policy](),
                 Autoscaling(capacity.grows_to, demand.update, capacity.nodes),
@@ -111,6 +119,7 @@ def run_controller(queue: Queue, capacity: Capacity, options: ControllerOptions,
                 options.limits,
                 autoscaling,
                 nodes,
+                ConfinementObstacles(queue, None if is_local else trials, warm_up),
             )
 
         dashboard = "" if is_local else get_dashboard_address(address)

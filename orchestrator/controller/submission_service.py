@@ -29,6 +29,7 @@ from ripieno.orchestrator.controller.parent_resolution import find_parents, reso
 from ripieno.orchestrator.controller.ray_job_size import complete_ray_job
 from ripieno.orchestrator.controller.resource_request import RunResources, compute_run_resources
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, GuardedService, require_role
+from ripieno.orchestrator.controller.run_confinement import RunConfinement
 from ripieno.orchestrator.controller.run_descriptions import RunDescriber
 from ripieno.orchestrator.controller.run_queue import Entry, is_same_spec
 from ripieno.orchestrator.controller.run_submission import (
@@ -68,6 +69,7 @@ class SubmissionService(GuardedService):
     _local_tracking: str | None
     _packages: Packages
     _describer: RunDescriber
+    _confinement: RunConfinement
 
     @require_role(Role.SUBMIT)
     def Submit(self, request: pb.SubmitRequest, caller: Caller) -> pb.RunInfo:
@@ -152,6 +154,8 @@ class SubmissionService(GuardedService):
         require_free_name(request.run, spec, self._queue)
         if is_remote:
             require_shared_storage(spec)
+        if needs_confinement := caller.role < Role.OPERATE:
+            self._confinement.require_usable(spec, request.run, caller.user)
         data = resolve_references(data, self._queue, caller.user, request.run, is_remote=is_remote)
         account, demand = self._admit_spec(spec, caller)
         folder, spec_folder = self._resolve_folders(request, caller)
@@ -168,6 +172,7 @@ class SubmissionService(GuardedService):
             priority=spec.schedule.priority,
             preemptible=spec.schedule.preemptible,
             retries=spec.schedule.retries,
+            needs_confinement=needs_confinement,
             **demand._asdict(),
         )
         secrets = read_secrets(spec.environment.secrets, request.spec, request.secrets)

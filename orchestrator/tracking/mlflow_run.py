@@ -18,7 +18,7 @@ from mlflow.exceptions import MlflowException
 from mlflow.utils.mlflow_tags import MLFLOW_PARENT_RUN_ID
 
 from ripieno.orchestrator.engine.journal.records import Started
-from ripieno.orchestrator.engine.storage.mlflow_uris import SQLITE
+from ripieno.orchestrator.engine.storage.mlflow_uris import SQLITE, locate_local_artifacts
 from ripieno.orchestrator.engine.storage.uris import redact_spec
 from ripieno.orchestrator.runtime.result_files.run_id_file import ParentMissing, load_identity, save_identity
 from ripieno.orchestrator.tracking.access_problems import ExperimentDeleted
@@ -198,7 +198,7 @@ def _get_artifact_location(uri: str) -> str | None:
     """Return a new experiment's artifact location: next to a SQLite database, or None for the server's default."""
     if not uri.startswith(SQLITE):
         return None
-    return (Path(uri.removeprefix(SQLITE)).resolve().parent / "mlartifacts").as_uri()
+    return locate_local_artifacts(Path(uri.removeprefix(SQLITE))).as_uri()
 
 
 @contextlib.contextmanager

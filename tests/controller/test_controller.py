@@ -14,6 +14,7 @@ from sqlalchemy import event
 from ripieno.cluster.launchers import GPU_TYPE, ResourceRequest
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.autoscaling import UNLIMITED, Autoscaling
+from ripieno.orchestrator.controller.confinement_obstacles import ConfinementObstacles
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.node_monitor import NodeSettings
 from ripieno.orchestrator.controller.resource_request import RunResources
@@ -44,13 +45,14 @@ class Cluster:
         engines: VirtualEngines | None = None,
         taken: Mapping[str, int] = {},
         nodes: NodeSettings | None = None,
+        obstacles: ConfinementObstacles | None = None,
     ) -> None:
         is_local = capacity.keys() <= {"CPU", "GPU"} and not (taken or growth)
         nodes = nodes or NodeSettings(None if is_local else PoolNodes(capacity, taken), memory_gb.get("CPU", 0.0))
         self.engines, self.now_s = engines or VirtualEngines(), 0.0
         self.heartbeats = Heartbeats(lambda: self.now_s)
         self._controller = Controller(
-            queue, self.engines, self.heartbeats, capacity, POLICIES[policy](), limits, growth, nodes
+            queue, self.engines, self.heartbeats, capacity, POLICIES[policy](), limits, growth, nodes, obstacles
         )
 
     def look(self, now_s: float) -> None:

@@ -95,6 +95,7 @@ class Team:
         command = Command("tests.support.forked_controller:main", json.dumps(self._options), **place)
         self.controller = self._stack.enter_context(command)
         eventually(lambda: "listening at" in command.read_output() or command.poll() is not None)
+        assert command.poll() is None, command.read_output()
         eventually(lambda: self.nodes.keys() <= self.list_states().keys())
         eventually(lambda: "checking" not in self.list_states().values())
 

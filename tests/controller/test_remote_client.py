@@ -132,6 +132,8 @@ def laptop(tmp_path):
         wait_until((cluster / "runs" / "controller" / "access.json").exists, PATIENCE_S)
         for user, role in (("ann", "submit"), ("ben", "submit"), ("eve", "view")):
             Client(cluster / "runs").admit(user, role).write(folder.parent / f"{user}.json")
+        isolation = {"variables": ["CLUSTER_DATA"], "read_paths": [cluster / "x.pt"]}
+        Client(cluster / "runs").set_policy({"isolation": isolation})
         yield Laptop(folder, cluster)
         controller.send_signal(signal.SIGINT)
     for process in psutil.process_iter():  # engines outlive their controller

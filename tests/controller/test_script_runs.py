@@ -1,6 +1,7 @@
 """Searches and runs that submitted scripts and Ray jobs start, under a real controller. GPUs are pretended."""
 
 import json
+import secrets
 import signal
 import sys
 from collections import Counter
@@ -17,6 +18,7 @@ from tests.controller.test_nodes import CODE, Team, _start_nodes_quickly, start_
 from tests.support import ray_head
 from tests.support.controller_deployment import eventually
 from tests.support.mlflow_server import MlflowServer
+from tests.support.ray_environment import ray_environment
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(900)]
 
@@ -60,10 +62,16 @@ assert sorted(result.config["x"] for result in results if not result.error) == [
 """
 
 
+@pytest.fixture(autouse=True)
+def _require_rays_token():
+    with ray_environment(RAY_AUTH_MODE="token", RAY_AUTH_TOKEN=secrets.token_hex(32)):
+        yield
+
+
 class Script:
     """A user's script, whose run has the user's name. Its trials last until they are told to finish."""
 
-    def __init__(self, team, user, body):
+    def __init__(self, team, user, body, role="submit"):
         self.name = user
         self.folder = Path(user).resolve()
         (self.folder / "code").mkdir(parents=True)
@@ -71,11 +79,13 @@ class Script:
         (self.folder / "code/node_work.py").write_text(CODE)
         (self.folder / "starts").touch()
         self._team = team
-        team.client.admit(user).write(self.folder / "access.json")
+        team.client.admit(user, role).write(self.folder / "access.json")
 
     def submit(self, *, is_tracked=False, **per_worker):
         spec = {"command": {"args": ["python", "main.py", str(self.folder)], "retries": 0}}
         spec |= {"resources": {"per_worker": per_worker}, "tracking": {"enabled": is_tracked}}
+        isolation = {"write_paths": [Path.cwd()], "variables": ["NODE"]}
+        self._team.client.set_policy({**self._team.client.policy(), "isolation": isolation})
         with chdir(self.folder / "code"):
             Client(access=self.folder / "access.json").submit({**spec, "times": {"heartbeat_s": 10}}, name=self.name)
         return self
@@ -122,7 +132,7 @@ def test_a_submitted_search_uses_the_gpu_of_its_script_and_grows_only_within_the
         script.wait_for_child("running", 1)
         assert [({start.node}, start.gpus) for start in script.list_starts()] == [(team.find_nodes("ann"), "0")]
         assert count_gpus(team) == {"ann": 1}
-        team.client.set_policy({"default": {"gpus": 2}})
+        team.client.set_policy({**team.client.policy(), "default": {"gpus": 2}})
         script.wait_for(lambda: len(script.list_starts()) == 2 and count_gpus(team) == {"ann": 2})
         script.finish()
         assert len({start.node for start in script.list_starts()}) == 2
@@ -175,7 +185,9 @@ def test_two_users_find_the_winner_within_their_quotas_while_nodes_join_and_die(
 def test_a_search_yields_to_another_run_outlives_its_controller_and_releases_idle_workers(tmp_path):
     with start_team(tmp_path, [0, 1, 1]) as team:
         body = "import ray; ray.init(os.environ['RIPIENO_RAY_CLUSTER']); search(gpu=1)"
-        script = Script(team, "ann", body).submit(labels={"host": "n0"})
+        refused = team.client.wait(Script(team, "bob", body).submit().name)
+        assert (refused.status, "--ray" in refused.why) == ("failed", True), "a confined script lacks Ray's token"
+        script = Script(team, "ann", body, "operate").submit(labels={"host": "n0"})
         script.wait_for_child("running", 2)
         urgent = {"args": ["sh", "-c", "until [ -e finish ]; do sleep 0.3; done"], "workers": 2}
         team.submit("urgent", command=urgent, schedule={"priority": 1})
@@ -255,8 +267,8 @@ def test_a_script_trains_and_searches_under_a_controller_with_a_private_ray(tmp_
 @pytest.mark.soak
 def test_a_ray_job_that_names_the_controller_searches_within_its_quota(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("RAY_AUTH_TOKEN")
     with ray_head.ray_head() as head, ExitStack() as stack:
-        monkeypatch.delenv("RAY_AUTH_TOKEN", raising=False)
         for name in ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN_PATH"):
             monkeypatch.setenv(name, head.environment[name])
         team = Team(head, stack, ["--quota", "ann=2"])

@@ -50,6 +50,7 @@ def state(tmp_path_factory):
     environment = {"XDG_STATE_HOME": str(cluster)}
     with Command(entry, '["--local"]', output=cluster / "log", folder=cluster, environment=environment) as controller:
         wait_until((cluster / "runs/controller/access.json").exists, PATIENCE_S)
+        Client(cluster / "runs").set_policy({"isolation": {"write_paths": [cluster.parent]}})
         yield cluster / "runs"
         controller.send_signal(signal.SIGINT)
     for process in psutil.process_iter():  # engines outlive their controller

@@ -153,7 +153,7 @@ HELPERS = {"set_private": PATCHES, "replace_attribute": PATCHES, "call_after_imp
 
 SETTINGS = (
     *("sys.path", "sys.argv", "sys.orig_argv", "sys.stdin", "sys.stdout", "sys.stderr", "sys.breakpointhook"),
-    *("os.environ", "torch.backends", "torch.utils.deterministic"),
+    *("os.environ", "tempfile.tempdir", "torch.backends", "torch.utils.deterministic"),
 )
 """What a library offers for assignment."""
 

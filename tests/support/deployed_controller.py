@@ -8,6 +8,10 @@ from safetensors.torch import load_file
 from tests.support import paced_task
 
 TRAIN = {"workers": 1, "batch_size": 16, "epochs": 20, "optimizer": {"name": "sgd", "lr": 0.5}}
+FINDS_NO_SECRET = (
+    "! cat /state/controller/access.json && ! cat /state/first/spec.json "
+    "&& ! grep -qszE '^(RAY_AUTH_TOKEN|RIPIENO_DATABASE)=' /proc/*/environ"
+)
 READ_MLFLOW = """
 import json, mlflow
 (run,) = mlflow.search_runs(search_all_experiments=True, output_format="list")
@@ -18,9 +22,11 @@ with open("tracked.json", "w") as file:
 
 
 def require_submitted_run_trains(controller, laptop, address):
-    """Admit a user, who uploads a task from `laptop` and downloads its trained model."""
+    """Admit a user, who uploads a task from `laptop` and downloads its trained model. Her runs are confined."""
     home = laptop.locate(laptop.workdir)
     controller.run("sh", "-c", f"ripieno access ann --address {address} --state /state >ann.json")
+    controller.locate(f"{controller.workdir}/policy.yaml").write_text("isolation: {variables: [TESTBED_ADDRESS]}")
+    controller.run("ripieno", "controller", "policy", "policy.yaml", "--state", "/state")
     shutil.copy(controller.locate(controller.workdir) / "ann.json", home)
     shutil.copy(paced_task.__file__, home / "uploaded.py")
     (home / "train.yaml").write_text(json.dumps({"task": "uploaded:Paced", "train": TRAIN}))
@@ -31,6 +37,8 @@ def require_submitted_run_trains(controller, laptop, address):
     model.load_state_dict(load_file(home / "model" / "model.safetensors"))
     inputs, labels = task.data("other").tensors
     assert (model(inputs).argmax(1) == labels).float().mean() > 0.85
+    looks = ["--set", "tracking.enabled=false", "--", "sh", "-c", f"test -d /state/first && {FINDS_NO_SECRET}"]
+    laptop.run("ripieno", "submit", *looks, RIPIENO_ACCESS="ann.json")
 
 
 def require_run_is_tracked(controller):

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import secrets
 import time
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -98,8 +99,12 @@ class JobQueue:
 
 @contextmanager
 def start_job_queue(folder, nodes=2, gpus=2):
-    """Yield a queue whose nodes' processes have NODE=n0, n1, … Without nodes, the controller uses its own machine."""
+    """Yield a queue whose nodes' processes have NODE=n0, n1, … Without nodes, the controller uses its own machine.
+
+    Its users' runs are confined, and may also write to the tests' temporary folders.
+    """
     environment = {**PATIENT_RAY, **make_ray_home(folder), "XDG_STATE_HOME": str(folder)}
+    environment |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)} if nodes else {}
     with ray_environment(**environment), ExitStack() as stack:
         queue = JobQueue(folder, f"http://127.0.0.1:{free_port()}", [] if nodes else ["--local"], environment, stack)
         if nodes:
@@ -109,4 +114,5 @@ def start_job_queue(folder, nodes=2, gpus=2):
             queue.add_node(f"n{number}", gpus)
         stack.callback(lambda: stop_local_engines(Queue(folder / "runs")))
         queue.start_controller()
+        queue.client.set_policy({"isolation": {"variables": ["NODE"], "write_paths": [str(folder.parent)]}})
         yield queue

@@ -42,6 +42,7 @@ def start_team(folder, suffix=""):
             Command("tests.support.forked_controller:main", json.dumps(["--listen", "127.0.0.1:0"]), **place)
         )
         eventually(lambda: "listening at" in controller.read_output() or controller.poll() is not None)
+        UiClient(folder / "runs").set_policy({"isolation": {"trusted_users": ["*"]}})  # its Ray has no token
         users = []
         for name in ("vision", "speech", "health"):
             UiClient(folder / "runs").admit(name + suffix * (name == "health")).write(folder / f"{name}.json")

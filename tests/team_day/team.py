@@ -55,6 +55,8 @@ class Team:
         self.cordoned_nodes = set()
         self._numbers = count(1)
         self._kinds = {user: cycle(kinds) for user, kinds in HABITS.items()}
+        variables = ["TEAM_DAY*", "BREAKABLE_GPUS"]
+        self.client.set_policy({"isolation": {"write_paths": [self.folder], "variables": variables}})
         for user in HABITS:
             shutil.copytree(Path(__file__).with_name("project"), self.folder / user)
             if user != LOCAL_USER:

@@ -56,6 +56,7 @@ def add_nodes(
         account=job.account,
         priority=job.priority,
         preemptible=job.preemptible,
+        needs_confinement=job.needs_confinement,
         **request._asdict(),
     )
     copy_submission(queue.folder, job.run, entry.run)

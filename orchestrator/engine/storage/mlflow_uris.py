@@ -11,6 +11,9 @@ from ripieno.orchestrator.engine.storage.uris import redact_credentials
 TRACKING_VARIABLE = "MLFLOW_TRACKING_URI"
 REGISTRY_VARIABLE = "MLFLOW_REGISTRY_URI"
 SQLITE = "sqlite:///"
+OWN_DATABASE_FOLDER = ".mlflow"
+"""The subfolder to which a controller moves its SQLite store for confined runs."""
+
 DATABRICKS = "databricks"
 DATABRICKS_CATALOG = "databricks-uc"
 OPEN_CATALOG = "uc"
@@ -53,3 +56,9 @@ def is_same_store(first: str, second: str) -> bool:
         with suppress(ValueError):  # not a valid path
             return os.path.realpath(first.removeprefix(SQLITE)) == os.path.realpath(second.removeprefix(SQLITE))
     return redact_credentials(first).rstrip("/") == redact_credentials(second).rstrip("/")
+
+
+def locate_local_artifacts(database: Path) -> Path:
+    """Return the folder for the artifacts of a SQLite store."""
+    folder = database.resolve().parent
+    return (folder.parent if folder.name == OWN_DATABASE_FOLDER else folder) / "mlartifacts"

@@ -35,9 +35,16 @@ LEASES = "leases"
 
 @dataclass(frozen=True, slots=True)
 class RunFolder:
-    """The paths of one run. Performs no I/O."""
+    """The paths of one run."""
 
     path: Path
+
+    def is_vacant(self) -> bool:
+        """Return whether the folder is missing or empty. A controller makes it in advance for a confined run."""
+        try:
+            return not any(self.path.iterdir())
+        except OSError:
+            return not self.path.exists()
 
     @property
     def run(self) -> str:

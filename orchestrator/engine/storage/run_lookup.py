@@ -24,6 +24,9 @@ DEFAULT_STATE = Path("runs")
 
 MAX_STATE_FOLDERS = 100
 
+VISIBLE_VARIABLE = "RIPIENO_VISIBLE_RUNS"
+"""Environment variable of a confined engine with the names of the runs that it may read, as JSON."""
+
 
 class NoSuchRun(BadInput):
     """A name matches no run, or several. `known` lists the state folder's runs, newest first."""
@@ -74,9 +77,15 @@ def _has_verb(verb: str, folder: Path) -> bool:
         return False
 
 
+def list_state_entries(state: Path, pattern: str = "*") -> list[Path]:
+    """Return the matching entries of a state folder. A confined run cannot list it, but is told of those it may use."""
+    visible = (state / name for name in json.loads(os.environ.get(VISIBLE_VARIABLE, "[]")))
+    return [*state.glob(pattern)] or [folder for folder in visible if folder.match(pattern) and folder.exists()]
+
+
 def list_run_folders(state: Path) -> list[Path]:
     """Return all run folders, newest first."""
-    started = [(_find_start_time_s(folder), folder.name, folder) for folder in state.glob("*")]
+    started = [(_find_start_time_s(folder), folder.name, folder) for folder in list_state_entries(state)]
     return [folder for *_, folder in sorted((run for run in started if run[0] is not None), reverse=True)]
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from ripieno.orchestrator.shared_contexts import share_between_threads
 
 PRIVATE_UMASK = 0o077
+_NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW  # a confined run may have left a link there
 
 
 def write_durably(path: Path, parts: Iterable[bytes | bytearray | memoryview]) -> None:
@@ -26,7 +27,7 @@ def write_durably(path: Path, parts: Iterable[bytes | bytearray | memoryview]) -
     """
     temporary = path.with_name(path.name + ".tmp")
     try:
-        with temporary.open("wb") as file:
+        with os.fdopen(os.open(temporary, _NEW_FILE, 0o666), "wb") as file:
             for part in parts:
                 file.write(part)
             file.flush()

@@ -17,7 +17,8 @@ _PART = re.compile(r"output(?:\.(\d+))?\.log")
 
 def list_output_files(folder: Path) -> dict[int, Path]:
     """Return a run's output files by ascending part number. Part 0 is the start."""
-    found = ((_PART.fullmatch(path.name), path) for path in folder.glob("output*.log"))
+    plain = (path for path in folder.glob("output*.log") if not path.is_symlink())  # a confined run may leave a link
+    found = ((_PART.fullmatch(path.name), path) for path in plain)
     return dict(sorted((int(match[1] or 0), path) for match, path in found if match))
 
 

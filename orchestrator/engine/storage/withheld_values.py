@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from ripieno._shared import behaviors
+from ripieno.cluster.runtime_environment import is_confined
 from ripieno.cluster.secret_names import is_credential
 from ripieno.cluster.text_sanitizing import HIDDEN, list_named_secrets
 from ripieno.orchestrator.engine.storage.run_folder import STAGE_NAME_PATTERN, RunFolder
@@ -122,6 +123,10 @@ def load_withheld(files: RunFolder) -> dict[Keys, str | None]:
         values = {tuple(keys): value for keys, value in json.loads(read_file(files.withheld))}
     except (FileNotFoundError, NotADirectoryError):
         return {}
+    except PermissionError:
+        if is_confined():  # it only uses that run
+            return {}
+        raise
     except (ValueError, TypeError) as error:
         raise JournalDamaged(str(files.withheld), 0, f"this file cannot be parsed ({error}); restore the run") from None
     submitted = _load_submitted(files) if None in values.values() else {}

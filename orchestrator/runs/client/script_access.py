@@ -11,7 +11,13 @@ from socket import gethostname
 
 import msgspec
 
-from ripieno.cluster.runtime_environment import ENGINE_VARIABLE, PRIVATE_RAY_ENV, SCRIPT_VARIABLE, SUBMITTED_VARIABLE
+from ripieno.cluster.runtime_environment import (
+    ENGINE_VARIABLE,
+    PRIVATE_RAY_ENV,
+    SCRIPT_VARIABLE,
+    SUBMITTED_VARIABLE,
+    is_confined,
+)
 from ripieno.orchestrator.runs.client.credentials_file import Access, ControllerUnreachable
 from ripieno.orchestrator.runs.client.grpc_connection import LOOPBACK, Connection
 from ripieno.protos import controller_pb2 as pb
@@ -23,7 +29,7 @@ class ScriptAccess(msgspec.Struct, frozen=True):
     """The content of `SCRIPT_VARIABLE`.
 
     Attributes:
-        file: The controller's own access file, which has its new address after a restart.
+        file: The access file of its engine, which has its new address after a restart.
         host: The host name of the script's engine.
         has_private_ray: The controller uses its own machine.
     """
@@ -54,8 +60,9 @@ def make_script_variables(run: str) -> Mapping[str, str]:
         access = Access.read(Path(file))
     except ControllerUnreachable:  # no command waits for the controller
         return {}
-    token = make_script_token(access.token, run, float(os.environ[SUBMITTED_VARIABLE]))
-    access = msgspec.structs.replace(access, token=token)
+    if not is_confined():  # else it has that token itself
+        token = make_script_token(access.token, run, float(os.environ[SUBMITTED_VARIABLE]))
+        access = msgspec.structs.replace(access, token=token)
     script = ScriptAccess(access, file, gethostname(), PRIVATE_RAY_ENV in os.environ)
     return {SCRIPT_VARIABLE: msgspec.json.encode(script).decode()}
 

@@ -9,6 +9,7 @@ from shutil import rmtree
 from typing import Any
 
 from ripieno._shared import behaviors
+from ripieno.cluster.runtime_environment import is_confined
 from ripieno.cluster.shared_memory import SharedMemoryFull
 from ripieno.orchestrator.engine.journal.lock import JournalLock
 from ripieno.orchestrator.engine.journal.reader import JournalReader
@@ -161,7 +162,7 @@ def has_started(files: RunFolder) -> bool:
         FolderOccupied: The path holds something else.
         JournalDamaged: The journal cannot be read.
     """
-    if not files.path.exists():
+    if (is_confined() and files.is_vacant()) or not files.path.exists():
         return False
     if _has_first_record(files):
         return True
@@ -173,7 +174,7 @@ def has_started(files: RunFolder) -> bool:
     try:
         if _has_first_record(files):
             return True
-        rmtree(files.path)
+        rmtree(files.path, ignore_errors=is_confined())  # which leaves the empty folder
         return False
     finally:
         lock.release()

@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
+from ripieno.cluster.runtime_environment import is_confined
 from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.journal.code_version import get_code_version
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
@@ -45,7 +46,7 @@ def create_run_folder(spec: Spec, name: str | None, *, is_stage: bool = False) -
     if has_started(files):
         raise RunExists(files.run, str(files.path))
     try:
-        files.path.mkdir()
+        files.path.mkdir(exist_ok=is_confined() and files.is_vacant())
     except FileExistsError:  # created concurrently
         raise RunExists(files.run, str(files.path)) from None
     with clean_up_failed_start(files):

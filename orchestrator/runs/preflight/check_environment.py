@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 from pydantic import ValidationError
 
-from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
+from ripieno.cluster.runtime_environment import ENGINE_VARIABLE, is_confined
 from ripieno.orchestrator.engine.storage.run_folder import MAX_SHARED_ROOT_BYTES, SHARED_ROOT_VARIABLE
 from ripieno.orchestrator.engine.storage.uris import is_object_store, join_uri, redact_credentials
 from ripieno.orchestrator.errors import BadInput, StorageInvalid, StorageUnavailable
@@ -98,7 +98,7 @@ def _check_locations(spec: Spec) -> Iterator[Violation]:
     """Check the addresses, folders and callbacks."""
     yield from run_guarded(("serve",), check_serve, spec)
     yield from run_guarded(("state",), check_job_state, spec)
-    if why := _find_folder_error(Path(spec.state)):
+    if not is_confined() and (why := _find_folder_error(Path(spec.state))):  # or the controller has made its folder
         yield Violation((("state",),), f"state: {spec.state} {why}")
     yield from _check_shared_root()
     if spec.tracking.uri is not None:
@@ -310,7 +310,7 @@ def _check_shared_root() -> Iterator[Violation]:
 
 
 def _find_folder_error(folder: Path) -> str:
-    """Describe why a folder cannot be created or written, or return "". Probes with an skips_dry_run temporary file."""
+    """Describe why a folder cannot be created or written, or return "". Probes with an anonymous temporary file."""
     if folder.parts[:1] == ("~",):
         return f"starts with ~, which only a shell expands. Write {folder.expanduser()}."
     try:

@@ -7,11 +7,13 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
+from shutil import rmtree
 from tempfile import TemporaryDirectory, mkdtemp
 
 import structlog
 
 from ripieno._shared.warning_kinds import Warn
+from ripieno.cluster.runtime_environment import is_confined
 from ripieno.orchestrator.engine.journal.backup import JournalBackup, read_backup_record
 from ripieno.orchestrator.engine.journal.lock import JournalLock
 from ripieno.orchestrator.engine.storage.code_copies import CodeDamaged, find_latest_version, read_copy
@@ -30,6 +32,7 @@ from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names, previe
 
 RUN_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
 
+SUPERSEDED = ".superseded-"
 _log = structlog.get_logger()
 
 
@@ -68,10 +71,10 @@ def fetch_run(storage: str, run: str, state: Path, *, whole: bool = True) -> tup
     if not RUN_NAME.fullmatch(run):
         raise NameInvalid(run)
     folder = state.resolve() / run
-    if folder.exists():
+    if _is_present(RunFolder(folder)):
         raise RunExists(run, str(folder))
     folder.parent.mkdir(parents=True, exist_ok=True)
-    with TemporaryDirectory(prefix=".restoring-", dir=folder.parent) as temporary:
+    with TemporaryDirectory(prefix=".restoring-", dir=folder if is_confined() else folder.parent) as temporary:
         files = RunFolder(Path(temporary) / run)
         journal, source = _open_journal_backup(storage, files), Storage(join_uri(storage, run))
         skipped = {"journal", LEASES, AUTOSAVE_PART, *(() if is_object_store(storage) else PARTS)}
@@ -93,9 +96,28 @@ def fetch_run(storage: str, run: str, state: Path, *, whole: bool = True) -> tup
         for stage in _list_stages(spec, run) if whole else ():
             if not (state / stage).exists() and has_backup(storage, stage):
                 lost += fetch_run(storage, stage, state)
-        files.path.rename(folder)
-    sync_folder(folder.parent)
+        _move_run(files, folder)
     return lost
+
+
+def _is_present(files: RunFolder) -> bool:
+    """Return whether a run's folder is taken. A confined run's is made for it, and may have part of a restore."""
+    return (files.journal if is_confined() else files.path).exists()
+
+
+def _move_run(files: RunFolder, target: Path) -> None:
+    """Move a run's folder. A confined run, which can neither make nor remove its own, moves the content."""
+    if not is_confined():
+        files.path.rename(target)
+        sync_folder(target.parent)
+        return
+    target.mkdir(exist_ok=True)
+    parts = [part for part in files.path.iterdir() if not part.name.startswith(SUPERSEDED)]
+    is_leaving = target.is_relative_to(files.path)
+    for part in sorted(parts, key=files.journal.__eq__, reverse=is_leaving):  # only a whole run has a journal
+        rmtree(target / part.name, ignore_errors=True)
+        part.rename(target / part.name)
+    sync_folder(target)
 
 
 def has_backup(storage: str, run: str) -> bool:
@@ -137,7 +159,7 @@ def supply_secrets(spec: Spec, run: str) -> None:
 
 def _restore_folder(storage: str, files: RunFolder) -> None:
     backup = _open_journal_backup(storage, files)
-    if files.path.exists():
+    if _is_present(files):
         if (stored := _read_if_started(files)) is None or not _is_in_storage(stored, storage):
             return  # not a copy of that run; starting or resuming it reports this
         with suppress(CopyConflict):
@@ -147,9 +169,10 @@ def _restore_folder(storage: str, files: RunFolder) -> None:
         return
     with ExitStack() as held:
         held.callback(StorageLease(Storage(join_uri(storage, files.run, LEASES)), files.run).release)
-        if files.path.exists():
+        if _is_present(files):
             held.callback(JournalLock(files.journal).release)
-            moved = files.path.rename(Path(mkdtemp(prefix=".superseded-", dir=files.state), files.run))
+            moved = Path(mkdtemp(prefix=SUPERSEDED, dir=files.path if is_confined() else files.state), files.run)
+            _move_run(files, moved)
             Warn.RECOVERED.emit("run_superseded", run=files.run, folder=str(moved))
         for sentence in fetch_run(storage, files.run, files.state, whole=False):
             Warn.RECOVERED.emit("backup_damaged", run=files.run, reason=sentence)

@@ -105,7 +105,10 @@ def record_queue_status(folder: Path, status: str, why: str) -> None:
 def _read_queue_status(files: RunFolder) -> tuple[str, str]:
     """Return the recorded status and reason, or two "" if there is none or an engine has started since."""
     with suppress(OSError):
-        if files.queue_status.stat().st_mtime >= (files.journal / "lock").stat().st_mtime:
+        if (
+            not files.queue_status.is_symlink()
+            and files.queue_status.stat().st_mtime >= (files.journal / "lock").stat().st_mtime
+        ):
             status, _, why = read_file(files.queue_status).decode(errors="replace").partition("\n")
             if status in QUEUE_STATUSES:
                 return status, why

@@ -176,7 +176,7 @@ def list_stage_folders(folder: Path) -> Sequence[Path]:
     """Return the folders of a chain's started stages, or the run's own folder if it is not a chain."""
     files, _, _, spec = read_run(folder)
     names = list_stage_names(spec, files.run) if spec.then else [files.run]
-    return [files.state / name for name in names if (files.state / name).exists()]
+    return [files.state / name for name in names if not RunFolder(files.state / name).is_vacant()]
 
 
 def find_model_folder(stages: Sequence[Path]) -> Path:

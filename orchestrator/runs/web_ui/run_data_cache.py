@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, TypeVar
 from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.stored_statistics import decode_statistics
+from ripieno.orchestrator.engine.storage.outside_links import OUTPUTS, OutsideLink, require_no_outside_links
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import get_start_time_s
 from ripieno.orchestrator.runs.client.credentials_file import (
@@ -90,6 +91,11 @@ class Source:
     def find_run(self, name: str) -> tuple[RunRecord, str]:
         """Return the run with this full name, and any problem with the controller. Raises NoSuchPage."""
         is_name = name not in ("", ".", "..") and "/" not in name and "\0" not in name
+        try:
+            if is_name:
+                require_no_outside_links(self.state / name, OUTPUTS)
+        except OutsideLink as error:
+            raise NoSuchPage(str(error)) from None
         stored = read_status_or_damage(self.state / name) if is_name and get_start_time_s(self.state / name) else None
         queued, problem = self.ask(lambda client: client.find_run(name))
         if stored is None and queued is None:

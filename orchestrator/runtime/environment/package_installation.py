@@ -20,13 +20,14 @@ from hashlib import sha256
 from importlib.util import find_spec
 from pathlib import Path
 
+from ripieno.cluster.runtime_environment import is_confined
 from ripieno.cluster.text_sanitizing import redact
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files
 from ripieno.orchestrator.engine.storage.user_code_archive import list_package_files
 from ripieno.orchestrator.errors import BadInput
 
 CACHE = ".environments"
-"""The subfolder of a state folder that holds installed packages."""
+"""The subfolder that holds installed packages: of a state folder, or of a confined run's HOME."""
 
 INCLUDE = re.compile(r"(-r|-c|--requirement|--constraint)[\s=]*(?P<file>.+)")
 LOCATION = re.compile(r"((-f|--find-links)[\s=]*)(?P<links>.+)|(?P<path>[^\[;]*(/|^\.|\.whl|\.tar\.gz|\.zip)[^\[;]*)")
@@ -78,7 +79,7 @@ def _is_built(name: str) -> bool:
 def install_packages(requirements: Sequence[str], state: Path, cwd: Path) -> Path:
     """Install requirements unless they are cached, and return their folder. Raises PackagesNotInstalled or OSError."""
     cwd = cwd.absolute() if cwd.is_dir() else Path.cwd()
-    folder = state.resolve() / CACHE / _hash_inputs(requirements, cwd)
+    folder = (Path.home() if is_confined() else state).resolve() / CACHE / _hash_inputs(requirements, cwd)
     packages = folder / "site-packages"
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / "lock").open("wb") as lock:

@@ -20,7 +20,7 @@ from ripieno.orchestrator.engine.storage.mlflow_uris import (
     is_missing_database,
 )
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.orchestrator.engine.storage.run_lookup import NoSuchRun, find_run
+from ripieno.orchestrator.engine.storage.run_lookup import NoSuchRun, find_run, list_state_entries
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.runtime.models.cache_folder import hash_values, open_cache
@@ -133,9 +133,10 @@ def find_models(
             for file in files.merged.glob("*.safetensors"):
                 _require_unmodified(source, files, file)
             return [_read_metadata(source, files.merged, files.run)]
-        if not files.model.exists() and (stages := sorted(state.glob(f"{files.run}.*-*/model.safetensors"))):
+        stages = (stage for stage in list_state_entries(state, f"{files.run}.*-*") if RunFolder(stage).model.exists())
+        if not files.model.exists() and (last := max(stages, default=None)):
             raise SourceMissing(
-                source, f"is a run with several stages; specify one of its stages, such as run:{stages[-1].parent.name}"
+                source, f"is a run with several stages; specify one of its stages, such as run:{last.name}"
             )
         if not files.model.exists():
             raise SourceMissing(source, f"has not saved a model yet; see `ripieno show {rest}`")

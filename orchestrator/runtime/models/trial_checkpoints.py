@@ -14,7 +14,7 @@ import msgspec
 
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder, locate_command_checkpoints
-from ripieno.orchestrator.engine.storage.run_lookup import LAST, NoSuchRun, find_run
+from ripieno.orchestrator.engine.storage.run_lookup import LAST, NoSuchRun, find_run, list_state_entries
 from ripieno.orchestrator.engine.storage.tune_records import (
     TuneExperimentRecord,
     TuneTrialRecord,
@@ -70,7 +70,7 @@ def find_search(state: Path, name: str) -> RunFolder:
     try:
         files = RunFolder(find_run(state, name, "search"))
     except NoSuchRun:
-        links = (RunFolder(script).script_runs / name for script in state.glob("*"))
+        links = (RunFolder(script).script_runs / name for script in list_state_entries(state))
         if link := next(filter(os.path.isfile, links), None):
             return _follow_link(link)
         raise

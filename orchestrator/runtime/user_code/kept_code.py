@@ -26,6 +26,7 @@ from ripieno.orchestrator.engine.storage.code_copies import (
     write_scratch_copy,
 )
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.run_lookup import list_state_entries
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.runtime.user_code.import_path import (
     add_import_paths,
@@ -154,7 +155,7 @@ def store_version(copy: CodeCopy, files: RunFolder) -> Path:
     """Add a version to a run's code, and share its files with the other runs of the state folder."""
     active = get_active_copy()
     is_stored = active is not None and active.is_relative_to(files.state)
-    runs = (RunFolder(folder).code for folder in files.state.iterdir())
+    runs = (RunFolder(folder).code for folder in list_state_entries(files.state))
     return add_version(copy, files.code.absolute(), [*([active.parent] if active and is_stored else []), *runs])
 
 

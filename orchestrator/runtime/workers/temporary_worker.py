@@ -22,7 +22,6 @@ from ripieno.cluster.launchers import (
     READY_S,
     ClusterError,
     Member,
-    RayLauncher,
     ResourceRequest,
     check_fits,
     has_other_hosts,
@@ -31,6 +30,7 @@ from ripieno.cluster.launchers import (
 )
 from ripieno.cluster.launchers.node_grant import get_grant_channel
 from ripieno.cluster.launchers.node_labels import NODE_ID
+from ripieno.cluster.launchers.remote_launcher import make_launcher
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections import WorkerSession
 from ripieno.orchestrator.engine.core.messages import DEVICE, WORKER, Cause, Failure, Json, Ref, Work
@@ -197,14 +197,14 @@ def launch_single_worker(
             check_fits(cluster.address, [needs])
         cluster.wait()
         host = find_own_host(cluster.address)
+        launcher = make_launcher(
+            cluster.address,
+            select_fork_server(cluster.fork_server or ForkServer.get_inherited(), spec, code.hash_seed),
+            pack_code(code.folder, code.paths) if host else {},
+            lambda waited_s: waited_s < (READY_S if assigned else BUSY_S),
+        )
     except ClusterError as error:
         raise NoPlace(str(error)) from error
-    launcher = RayLauncher(
-        cluster.address,
-        select_fork_server(cluster.fork_server or ForkServer.get_inherited(), spec, code.hash_seed),
-        pack_code(code.folder, code.paths) if host else {},
-        lambda waited_s: waited_s < (READY_S if assigned else BUSY_S),
-    )
     with (
         closing(SharedFolder(get_shared_memory_path(Path(name)), create=True, scratch=True)) as folder,
         closing(_Pool(name, folder.path, heartbeat_s=spec.times.heartbeat_s, host=host, launcher=launcher)) as pool,

@@ -17,12 +17,12 @@ from ripieno.cluster.launchers import (
     ClusterError,
     Launcher,
     Member,
-    RayLauncher,
     get_node_host,
     has_other_hosts,
 )
-from ripieno.cluster.launchers.granted_ray_launcher import GrantedRayLauncher
+from ripieno.cluster.launchers.launcher_interface import GrantedLauncher
 from ripieno.cluster.launchers.node_grant import get_grant_channel
+from ripieno.cluster.launchers.remote_launcher import make_launcher
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.orchestrator.engine.core.engine_interfaces import Pool
@@ -83,7 +83,7 @@ def make_ray_pool_opener(
         def should_wait(waited_s: float) -> bool:
             return not stopped() and (waited_s < get_wait_limit_s(spec) or NODES_VARIABLE in os.environ)
 
-        granted = None
+        launcher = None
         try:
             prestart.wait()
             host = find_own_host(prestart.address)
@@ -94,13 +94,11 @@ def make_ray_pool_opener(
             folder = locate_working_directory(started) if spec.runs_command else started.folder
             code = pack_code(folder, started.paths) if host else {}
             options = prestart.address, fork_server, code, should_wait, spec.resources.placement
-            if (channel := get_grant_channel()) is not None:
-                granted = GrantedRayLauncher(channel, *options, start_limit_s=spec.times.patience_s)
-            launcher = granted or RayLauncher(*options)
+            launcher = make_launcher(*options, get_grant_channel(), spec.times.patience_s)
             return open_remote_pool(started, spec, values, launcher, host=host, scaling=scaling, describe=describe)
         except ClusterError as error:  # the run can still be resumed
-            if granted is not None and granted.cut_off_nodes:
-                start_reporter.report_failure(str(error).rstrip("."), granted.cut_off_nodes)
+            if isinstance(launcher, GrantedLauncher) and launcher.cut_off_nodes:
+                start_reporter.report_failure(str(error).rstrip("."), launcher.cut_off_nodes)
             raise NoPlace(f"{error} Then continue with `ripieno resume {started.run}`.") from error
 
     return open_pool

@@ -9,7 +9,7 @@ from threading import Thread
 from typing import Protocol, TypeAlias
 
 from ripieno.cluster.launchers import Launcher, Member
-from ripieno.cluster.launchers.granted_ray_launcher import GrantedRayLauncher
+from ripieno.cluster.launchers.launcher_interface import GrantedLauncher
 from ripieno.orchestrator.engine.core.messages import WORKER
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.worker_pools.remote_pool import RemotePool
@@ -75,7 +75,7 @@ class MemberSelection:
         self._known: list[Member] = []
         self._chosen: set[str] | None = None
         gang = spec.section.initial_worker_count
-        shares_reservation = gang > 1 and not isinstance(launcher, GrantedRayLauncher)  # released only as a whole
+        shares_reservation = gang > 1 and not isinstance(launcher, GrantedLauncher)  # released only as a whole
         fixed = max(loan.workers, gang if shares_reservation else 0)
         pool.fixed_workers = {f"{WORKER}-{number}" for number in range(fixed)}
 
@@ -86,7 +86,7 @@ class MemberSelection:
         members = self._known
         if self._spec.searches_objective and self._chosen is not None:
             members = [replace(member, needed=False) for member in sorted(members, key=self._rank_member)]
-        if isinstance(self._launcher, GrantedRayLauncher):
+        if isinstance(self._launcher, GrantedLauncher):
             members = [*self._launcher.select_members(members, count, self._pool.demand.busy)]
         self._chosen = {member.name for member in members[:count]}
         self._pool.set_members(members[:count])

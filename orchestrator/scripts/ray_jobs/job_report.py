@@ -11,6 +11,7 @@ import msgspec
 
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.cluster.text_sanitizing import hide_secrets
+from ripieno.orchestrator.engine.storage.engine_files import find_controller_folder, locate_engine_files
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, write_durably
 from ripieno.orchestrator.scripts.launch.ray_job_settings import HeadAccess
 
@@ -78,7 +79,7 @@ def label_run(run: str) -> str:
 
 def get_report_path(folder: Path, run: str) -> Path:
     """Return the file of a job's report in the controller's folder. It has the token of the job's cluster."""
-    return folder / "engines" / f"{run}.ray-job"
+    return locate_engine_files(folder, run) / f"{run}.ray-job"
 
 
 def load_report(folder: Path, run: str) -> JobReport:
@@ -92,7 +93,7 @@ def load_report(folder: Path, run: str) -> JobReport:
 def load_own_report(run: str) -> JobReport:
     """Return the report of a job of this engine's controller."""
     access = os.environ.get(ENGINE_VARIABLE)
-    return load_report(Path(access).parent, run) if access else JobReport()
+    return load_report(find_controller_folder(Path(access)), run) if access else JobReport()
 
 
 def save_own_report(run: str, content: object) -> None:
@@ -102,4 +103,4 @@ def save_own_report(run: str, content: object) -> None:
         details = {**report.details, "message": hide_secrets(report.details.get("message") or "")}
         encoded = msgspec.json.encode(msgspec.structs.replace(report, details=details))
         with private_files():
-            write_durably(get_report_path(Path(access).parent, run), [encoded])
+            write_durably(get_report_path(find_controller_folder(Path(access)), run), [encoded])

@@ -1,0 +1,117 @@
+"""A confined run's place on one host: its HOME, its temporary folder, its variables and its rules."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import secrets
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from stat import S_IMODE
+from tempfile import gettempdir
+
+from ripieno._shared.state_home import find_state_home
+from ripieno.cluster.confinement.landlock import READ, make_ruleset
+from ripieno.cluster.confinement.rules import Confinement, is_granted
+from ripieno.cluster.confinement.variables import select_variables
+from ripieno.cluster.runtime_environment import CONFINED_VARIABLE
+from ripieno.cluster.shared_memory_cleanup import OWNER, reap_folder
+
+PREFIX = "rip-"
+"""With an ID and in /tmp, it makes the longest path that leaves room for Ray's sockets."""
+
+NEW_S = 60.0
+"""Age below which another run's folder may not be locked yet."""
+
+
+def make_id() -> str:
+    return secrets.token_urlsafe()[:7]
+
+
+@dataclass(frozen=True, slots=True)
+class Sandbox:
+    """See `open_sandbox`.
+
+    Attributes:
+        sockets: A temporary folder with a short path.
+        temporary: The same, or one in this host's TMPDIR.
+        ruleset: For `restrict_self`.
+        python_path: Those entries of `sys.path` that the run can read.
+    """
+
+    confinement: Confinement
+    sockets: Path
+    temporary: Path
+    home: Path
+    ruleset: int
+    python_path: Sequence[str]
+
+    def build_environment(self) -> dict[str, str]:
+        """Return this process's variables as the run gets them."""
+        return select_variables(os.environ, self.confinement.variables) | {
+            "HOME": str(self.home),
+            "TMPDIR": str(self.temporary),
+            "RAY_TMPDIR": str(self.sockets),
+            "PYTHONPATH": os.pathsep.join(self.python_path),
+            CONFINED_VARIABLE: str(self.temporary),
+        }
+
+
+@contextmanager
+def open_sandbox(confinement: Confinement) -> Iterator[Sandbox]:
+    """Make a run's folders, or join those that it has on this host. The last process that leaves removes them.
+
+    Raises:
+        OSError: A folder cannot be made, or this host cannot confine.
+    """
+    name = f"{PREFIX}{confinement.id}"
+    sockets, temporary, home = Path("/tmp", name), Path(gettempdir(), name), _make_home(Path(confinement.home))
+    with ExitStack() as stack:
+        for folder in {sockets, temporary}:
+            stack.enter_context(_hold_folder(folder))
+        grants = confinement.list_grants([sockets, temporary, home])
+        ruleset = stack.enter_context(make_ruleset(grants))
+        python_path = [folder for folder in sys.path if folder and is_granted(Path(folder), grants, READ)]
+        yield Sandbox(confinement, sockets, temporary, home, ruleset, python_path)
+
+
+def _make_home(home: Path) -> Path:
+    if not os.access(home.parents[1], os.W_OK):
+        home = find_state_home() / home.parent.name / home.name
+    home.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with suppress(OSError), (home / "ray_bootstrap_config.yaml").open("x") as file:
+        file.write("provider: {type: local}\n")  # or a run's own Ray asks the clouds' metadata services where it is
+    return home
+
+
+@contextmanager
+def _hold_folder(folder: Path) -> Iterator[None]:
+    for other in folder.parent.glob(f"{PREFIX}???????"):
+        with suppress(OSError):
+            if other.stat().st_mtime < time.time() - NEW_S:
+                reap_folder(other)
+    lock = _lock_folder(folder)
+    try:
+        yield
+    finally:
+        os.close(lock)
+        with suppress(OSError):  # the next run on this host tries again
+            reap_folder(folder)
+
+
+def _lock_folder(folder: Path) -> int:
+    while True:  # the last holder may be removing it
+        folder.mkdir(mode=0o700, exist_ok=True)
+        with suppress(FileNotFoundError):
+            found = folder.lstat()
+            if (found.st_uid, S_IMODE(found.st_mode)) != (os.getuid(), 0o700):
+                raise OSError(f"{folder} must be owned by this user and have mode 700")
+            lock = os.open(folder / OWNER, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+            fcntl.flock(lock, fcntl.LOCK_SH)
+            if os.fstat(lock).st_nlink:
+                return lock
+            os.close(lock)
