@@ -57,7 +57,7 @@ def measure_confinement(repetitions: int) -> Report:
             home, log = Path(hosts[0].environment["HOME"]), hosts.folder / "log"
             controller = ["ripieno", "controller", "--listen", f"{hosts[0].address}:0"]
             hosts[0].start([*controller, *(["--local"] * (count == 1))], log=log, cwd=home)
-            program = [sys.executable, "-m", __name__, home, place, str(repetitions), hosts.folder / "rows"]
+            program = [sys.executable, "-m", __name__, str(home), place, str(repetitions), str(hosts.folder / "rows")]
             if hosts[0].start(program, log=log, cwd=Path(__file__).parents[2]).wait():
                 raise RuntimeError(log.read_text()[-5000:])
             report.rows += json.loads((hosts.folder / "rows").read_text())

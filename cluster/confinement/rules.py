@@ -16,7 +16,7 @@ from pathlib import Path
 from tempfile import gettempdir
 
 import ripieno
-from ripieno.cluster.confinement.landlock import PLAIN_FILES, READ, REWRITE, WRITE
+from ripieno.cluster.confinement.landlock import PLAIN_FILES, READ, READ_DIR, REWRITE, WRITE
 from ripieno.cluster.confinement.variables import list_credential_files, list_program_paths
 
 PRIVATE_FOLDERS = ("/tmp", "/var/tmp", "/dev", "/run/secrets", "/run/credentials", "/run/user")
@@ -68,9 +68,10 @@ class Confinement:
             (self.plain, PLAIN_FILES),
             ([*devices, *SYSTEM_SOCKETS, *shared_memory, *own, *self.write, *self.shared_write], WRITE),
         ]
-        return [
+        grants = [
             (path, rights) for paths, rights in roots for root in _resolve(paths) for path in _leave_out(root, hidden)
         ]
+        return [*grants, (Path("/dev"), READ_DIR)]  # programs look for their GPUs there
 
     def _list_hidden(self) -> set[Path]:
         private = _resolve([*self.private, *list_private_folders()])

@@ -50,7 +50,7 @@ def make_launcher(
         placement,
         environment,
         {name: os.environ[name] for name in CALLER_VARIABLES if name in os.environ},
-        channel and channel.grant,
+        channel.grant if channel else None,
         start_limit_s,
     )
     return RemoteLauncher(service, settings, waits) if channel is None else _Granted(service, settings, waits, channel)

@@ -44,7 +44,6 @@ LAZY_IMPORTS = (
     "grpc._channel",
     "grpc._interceptor",
     "grpc._utilities",
-    "matplotlib.figure",
     "mlflow.store.tracking.sqlalchemy_store",
     "mlflow.store.tracking.sqlalchemy_workspace_store",
     "netrc",

@@ -81,6 +81,9 @@ STARTED_S = 0.02  # tolerance when comparing process creation times
 ENTRY = "ripieno.orchestrator.cli.forkserver_entry_point:command"
 CONFINED_ENTRY = "ripieno.orchestrator.cli.forkserver_entry_point:confined_command"
 
+PLOTS = "matplotlib.figure"
+"""It keeps the HOME of its import, so confined runs do not share it."""
+
 MODULES = (
     "ripieno.orchestrator.cli.foreground_run",
     "ripieno.orchestrator.runs.preflight.locate_spec",
@@ -94,8 +97,9 @@ MODULES = (
     "ripieno.orchestrator.tracking.model_upload",
     "ripieno.orchestrator.tracking.code_upload",
     "ripieno.orchestrator.tracking.dataset_description",
-    "ripieno.orchestrator.cli.engine_preload",
     "ripieno.cluster.launchers.confined_start",
+    PLOTS,
+    "ripieno.orchestrator.cli.engine_preload",
 )
 """Modules that an engine, its workers and its MLflow writer import. All runs share their memory."""
 
@@ -171,7 +175,8 @@ def start_warm_fork_server() -> Iterator[ForkServer]:
 
 def make_clean_fork_server(folder: Path) -> CleanForkServer:
     """Return the counterpart of `start_warm_fork_server` for the confined engines of the queue in this folder."""
-    return CleanForkServer(MODULES, build_base_environment(threads=1, hashed_by=get_hash_seed()), folder / HOMES)
+    modules = [module for module in MODULES if module != PLOTS]
+    return CleanForkServer(modules, build_base_environment(threads=1, hashed_by=get_hash_seed()), folder / HOMES)
 
 
 class _Command(NamedTuple):
@@ -225,7 +230,7 @@ class LocalEngines:
             own = {TAG_VARIABLE: str(make_tag())}
             if start is None:
                 server, entry_point, argument = self._fork_server, ENTRY, json.dumps(command.words)
-                stdin = stack.enter_context(Path(os.devnull).open("rb"))
+                stdin: BinaryIO = stack.enter_context(Path(os.devnull).open("rb"))
                 own |= {**command.environment, **self._ray(), NAME_VARIABLE: server.name}
                 options["path"] = own["PYTHONPATH"].split(os.pathsep)
             else:
@@ -251,7 +256,7 @@ class LocalEngines:
             raise OSError("this controller cannot confine runs")
         if self._confinement is None or not self._confinement.applies_to(entry):
             shutil.rmtree(own_folder, ignore_errors=True)
-            return self._build_command(entry, grant, self._folder / FILE), None
+            return self._build_command(entry, grant), None
         with private_files():
             own_folder.mkdir(parents=True, exist_ok=True)
         command = self._build_command(entry, grant, write_run_access(self._folder, entry))
@@ -259,7 +264,7 @@ class LocalEngines:
         self._confinement.make_folders(entry)
         return command, self._confinement.describe(entry, {**command.variables, **is_private}, command.path)
 
-    def _build_command(self, entry: Entry, grant: Grant | None, access_file: Path) -> _Command:
+    def _build_command(self, entry: Entry, grant: Grant | None = None, access_file: Path | None = None) -> _Command:
         """Write the spec file and the working directory."""
         folders = prepare_code(self._folder, entry)
         spec, refusal = get_spec_path(self._folder, entry.run), get_refusal_path(self._folder, entry.run)
@@ -277,7 +282,8 @@ class LocalEngines:
             path.append(str(code))
         words = ["--refusal-file", str(refusal), "run", str(spec), "--name", entry.run, "--resume"]
         variables = {
-            ENGINE_VARIABLE: str(access_file),
+            ENGINE_VARIABLE: str(access_file or self._folder / FILE),
+            **(self._confinement.name_others_runs(entry) if self._confinement else {}),
             SUBMITTED_VARIABLE: repr(entry.submitted_s),
             OWNER_VARIABLE: f"{name_owner(self._folder)}-{entry.run}",
             NODES_VARIABLE: json.dumps(

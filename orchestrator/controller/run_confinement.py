@@ -31,7 +31,7 @@ from ripieno.orchestrator.controller.run_submission import (
 from ripieno.orchestrator.engine.storage.engine_files import get_own_folder
 from ripieno.orchestrator.engine.storage.private_working_directory import ARCHIVE
 from ripieno.orchestrator.engine.storage.run_folder import RUN_NAME_PATTERN, STAGE_NAME_PATTERN, RunFolder
-from ripieno.orchestrator.engine.storage.run_lookup import VISIBLE_VARIABLE, NoSuchRun, find_run
+from ripieno.orchestrator.engine.storage.run_lookup import OTHERS_VARIABLE, VISIBLE_VARIABLE, NoSuchRun, find_run
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files
 from ripieno.orchestrator.runs.client.credentials_file import FILE, Access, ControllerUnreachable
 from ripieno.orchestrator.runs.client.errors import Refused
@@ -102,6 +102,17 @@ class RunConfinement(NamedTuple):
         confinement = replace(confinement, hidden=[*confinement.hidden, *map(str, secrets)])
         visible = json.dumps([*(folder.name for folder in own), *used])
         return Start(confinement, {**variables, VISIBLE_VARIABLE: visible}, tuple(path))
+
+    def name_others_runs(self, entry: Entry) -> dict[str, str]:
+        """Return the variable that keeps any run from executing the code of another confined user's run."""
+
+        def is_others(name: str) -> bool:
+            stage = STAGE_NAME_PATTERN.fullmatch(name)
+            used = self.queue.find(name) or (self.queue.find(stage["chain"]) if stage else None)
+            return used is not None and used.user != entry.user and self.applies_to(used)
+
+        names = [*filter(is_others, self._find_used_runs(entry))]
+        return {OTHERS_VARIABLE: json.dumps(names)} if names else {}
 
     def require_usable(self, spec: Spec, run: str, user: str) -> None:
         """Raise Refused if confinement would fail a run that this user submits, or give it another's folder."""

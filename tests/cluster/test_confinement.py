@@ -43,6 +43,7 @@ def test_a_process_reaches_only_what_is_granted(allows):
     granted = [
         *("cat state/own/file", "mkdir state/own/new", "mv state/own/file state/own/new", "cat state/used/file"),
         *("cat data/file", "echo >out/new", "echo >$HOME/file", "echo >$TMPDIR/file", "cat /etc/passwd >/dev/null"),
+        "ls /dev",
         f"{sys.executable} -c 'import ripieno, multiprocessing; multiprocessing.Lock()'",
     ]
     denied = [

@@ -159,7 +159,7 @@ def test_a_queue_keeps_its_runs_and_their_behavior(unpack: Unpack, release: str,
     assert queue.get("waiting").spec == waiting.spec
 
     here: dict[str, Any] = {"spec": {**waiting.spec, "state": str(queue.state)}, "cwd": str(project)}
-    words, _ = LocalEngines(queue.folder, get_fork_server())._build_command(structs.replace(waiting, **here))
+    words = LocalEngines(queue.folder, get_fork_server())._build_command(structs.replace(waiting, **here)).words
     invoke(*words)
     assert read_run(queue.state / "waiting").spec.behavior == BEHAVIORS[release]
     check_replay(release, queue.state / "waiting")

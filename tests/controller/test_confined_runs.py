@@ -110,6 +110,33 @@ def test_a_listed_folder_that_cannot_be_listed_is_named(queue, tmp_path):
     assert (printed, [f"{tmp_path}, in" in line for line in warned]) == (["*"], [True])
 
 
+TASK = """
+import os, ripieno, torch
+from ripieno.data import digits
+
+class T(ripieno.Task):
+    def model(self):
+        print("=executed by", os.environ["WHO"], "is the code of USER")
+        return torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10), torch.nn.LAYER())
+    def data(self, split):
+        return digits(split)
+"""
+
+
+def test_a_merge_does_not_take_another_users_code(queue):
+    def start(user, name, layer, **verb):
+        Path("task.py").write_text(TASK.replace("USER", user).replace("LAYER", layer))
+        spec = {"task": "task:T", "tracking": {"enabled": False}, "environment": {"variables": {"WHO": user}}, **verb}
+        client = admit(queue, user)
+        return client.wait(client.submit(spec, name=name)), client.read(name)[0]
+
+    assert start("carol", "source", "Tanh", train={"workers": 1, "epochs": 1})[0].status == "done"
+    merge = {"workers": 1, "sources": ["run:source"], "method": "ensemble"}
+    refused, log = start("bob", "bobs", "ReLU", merge=merge)
+    assert (refused.status, b"the code of carol" in log) == ("failed", False)
+    assert b"model.safetensors" in log
+
+
 def test_a_home_lasts_for_its_user_and_a_temporary_folder_for_its_run(queue):
     script = "echo =$(cat ~/cache $TMPDIR/note 2>/dev/null); echo =$TMPDIR; echo kept >~/cache; echo no >$TMPDIR/note"
     found = [run(admit(queue, user), script)[1] for user in ("dora", "dora", "emil")]

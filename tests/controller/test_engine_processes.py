@@ -68,7 +68,7 @@ def test_a_frozen_engine_can_be_killed(tmp_path: Path) -> None:
 def test_a_run_that_selects_one_node_of_a_pool_keeps_that_label(tmp_path: Path) -> None:
     spec = {"task": "task:T", "train": {"workers": 1}}
     entry = Entry(run="run", spec=spec, cwd="", folder="", kind="CPU host=n1", part="CPU zone=a", submitted_s=0.0)
-    _, environment = LocalEngines(tmp_path, ForkServer.new(), ["CPU zone=a"])._build_command(entry)
+    environment = LocalEngines(tmp_path, ForkServer.new(), ["CPU zone=a"])._build_command(entry).environment
     assert json.loads(environment[NODES_VARIABLE]) == {"zone": "a", "host": "n1"}
 
 

@@ -73,7 +73,7 @@ def test_a_node_that_was_busy_shows_later_that_the_probe_fails_everywhere(queue)
 @pytest.mark.parametrize("answers", [[OSError("no answer")], [TimeoutError(), (CheckResult(), [])]])
 def test_a_probe_that_did_not_compute_neither_passes_nor_hides_the_other_results(monkeypatch, answers):
     inspected = HOT._replace(occupied=["1"])
-    monkeypatch.setattr(node_check, "_call_with_ray", Mock(side_effect=[(inspected, True), *answers]))
+    monkeypatch.setattr(node_check, "call_on_node", Mock(side_effect=[(inspected, True), *answers]))
     report = NodeCheck("false", 5).check_with_ray(CheckRequest("a", "a", True, 2, ["1"]))
     assert report.probe.problem
     assert report._replace(probe=CheckResult()) == inspected

@@ -133,7 +133,7 @@ def test_an_engine_that_rejects_its_run_reports_the_error_and_no_death(tmp_path:
     (tmp_path / "needs_more.py").write_text("import not_on_the_cluster\n")
     engines = LocalEngines(Queue(tmp_path).folder, ForkServer.new())
     run = structs.replace(entry("a"), spec={"task": "needs_more:T", "train": {"workers": 1}, "state": str(tmp_path)})
-    words, _ = engines._build_command(run)
+    words = engines._build_command(run).words
     assert ripieno(*words)[0] == 2
     outcome, reason, start = engines.end(run)
     assert not start.has_begun

@@ -10,11 +10,14 @@ NAMES = re.compile(
     r"|(RAY|CLUSTER|TRACKING|REGISTRY|EXPERIMENT|EXPERIMENT_ID|ENCLOSING_RUN)_VARIABLE"
 )
 OTHER_USES = {
+    "cluster/launchers/confined_members.py": (1, "passes the node's cluster to a launcher service"),
+    "cluster/launchers/confined_start.py": (2, "passes the controller's cluster to a confined process"),
+    "orchestrator/controller/engine_processes.py": (1, "passes the controller's cluster to a confined engine"),
     "cluster/launchers/ray_actor.py": (1, "sets it for a child"),
     "cluster/launchers/shared_local_ray.py": (1, "sets it for a child"),
     "cluster/runtime_environment.py": (1, "defines the name"),
     "orchestrator/cli/controller_commands.py": (2, "the default of --tracking; --local removes the cluster"),
-    "orchestrator/cli/doctor_command.py": (2, "diagnoses the variables themselves"),
+    "orchestrator/cli/doctor_command.py": (3, "diagnoses the variables themselves"),
     "orchestrator/controller/remote_command_service.py": (1, "sets it for a child"),
     "orchestrator/scripts/launch/environment.py": (4, "passes the run's choices to its command"),
     "orchestrator/scripts/ray_jobs/node_environment.py": (1, "keeps the shared cluster from a job"),

@@ -27,6 +27,9 @@ MAX_STATE_FOLDERS = 100
 VISIBLE_VARIABLE = "RIPIENO_VISIBLE_RUNS"
 """Environment variable of a confined engine with the names of the runs that it may read, as JSON."""
 
+OTHERS_VARIABLE = "RIPIENO_OTHERS_RUNS"
+"""The same for any engine of a controller, with those of its sources that another confined user has submitted."""
+
 
 class NoSuchRun(BadInput):
     """A name matches no run, or several. `known` lists the state folder's runs, newest first."""
@@ -75,6 +78,11 @@ def _has_verb(verb: str, folder: Path) -> bool:
         return bool(spec.get(verb)) and not spec.get("then")
     except (OSError, ValueError, AttributeError):
         return False
+
+
+def is_another_users(files: RunFolder) -> bool:
+    """Return whether a run's code must not be executed with this process's rights."""
+    return files.run in json.loads(os.environ.get(OTHERS_VARIABLE, "[]")) or files.path.stat().st_uid != os.getuid()
 
 
 def list_state_entries(state: Path, pattern: str = "*") -> list[Path]:

@@ -14,7 +14,7 @@ from pathlib import Path
 from ripieno._shared.code_importer import SourceFiles, get_active_copy, get_active_files
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.storage.code_copies import find_latest_version, read_copy
-from ripieno.orchestrator.engine.storage.run_lookup import find_run
+from ripieno.orchestrator.engine.storage.run_lookup import find_run, is_another_users
 from ripieno.orchestrator.errors import RipienoError
 from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, read_run
 from ripieno.orchestrator.runs.verb_registry import get_verb
@@ -55,7 +55,7 @@ def choose_code(spec: Spec) -> Iterator[Violation]:
     if is_same:
         Warn.UNUSED.emit("source_code_changed", files=files, runs=runs, so="the present code gives the same outputs")
         return
-    for candidate in (run for run in sources if run.spec.task == spec.task):
+    for candidate in (run for run in sources if run.spec.task == spec.task and not is_another_users(run.files)):
         with _restore_import_path(), use_run_code(candidate.files, candidate.started):
             fits = all(run is candidate or _reproduces(run, run.spec.task) for run in sources)
         if fits:
@@ -66,8 +66,8 @@ def choose_code(spec: Spec) -> Iterator[Violation]:
     yield Violation(
         (("task",),),
         f"task: {files} changed since the training of {runs}, and no version is known to reproduce all of their "
-        "outputs. Use runs of one version, or make the difference an argument of Task.model. To use the present code "
-        "regardless, name each run's model.safetensors in place of the run.",
+        "outputs; another user's code is not tried. Use runs of one version, or make the difference an argument of "
+        "Task.model. To use the present code regardless, name each run's model.safetensors in place of the run.",
     )
 
 

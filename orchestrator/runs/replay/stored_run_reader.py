@@ -14,6 +14,7 @@ from ripieno.orchestrator.engine.journal.reader import JournalReader, list_segme
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.journal.snapshots import Snapshots
 from ripieno.orchestrator.engine.storage.run_folder import SCRIPT_TASKS, STAGE_NAME_PATTERN, RunFolder
+from ripieno.orchestrator.engine.storage.run_lookup import list_state_entries
 from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.engine.storage.withheld_values import (
     find_secrets,
@@ -57,7 +58,7 @@ def save_resubmission(files: RunFolder, new: Resubmission) -> None:
     """Store a resubmission, with its secrets in place of the earlier ones of the run and its stages."""
     parts = {"environment": dict(new.environment)} | ({"storage": new.storage} if new.storage else {})
     spec = {"behavior": BEHAVIOR, **parts}
-    for folder in (files.path, *files.state.glob(f"{files.run}.*-*")):
+    for folder in (files.path, *list_state_entries(files.state, f"{files.run}.*-*")):
         stage = STAGE_NAME_PATTERN.fullmatch(folder.name)
         if folder == files.path or (stage and stage["chain"] == files.run and RunFolder(folder).spec.exists()):
             before = load_withheld(RunFolder(folder))

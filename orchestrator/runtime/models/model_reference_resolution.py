@@ -20,7 +20,7 @@ from ripieno.orchestrator.engine.storage.mlflow_uris import (
     is_missing_database,
 )
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.orchestrator.engine.storage.run_lookup import NoSuchRun, find_run, list_state_entries
+from ripieno.orchestrator.engine.storage.run_lookup import NoSuchRun, find_run, is_another_users, list_state_entries
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.runtime.models.cache_folder import hash_values, open_cache
@@ -305,7 +305,7 @@ def _export_best_so_far(source: str, files: RunFolder, top: int | None) -> list[
         return []
     if not (best := stored.log.ranking[:top]):
         raise SourceMissing(source, f"has no trial with weights yet; see `ripieno show {files.run}`")
-    if files.path.stat().st_uid != os.getuid():  # its task would run as this user
+    if is_another_users(files):  # its task would run as this user
         raise SourceMissing(source, "is another user's unfinished search over a Task; wait until it has finished")
     folder = str(files.path.resolve())
     name = hash_values([folder, files.spec.stat().st_mtime_ns, *(stored.log.saved[trial] for trial in best)])
