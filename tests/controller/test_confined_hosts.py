@@ -32,13 +32,13 @@ NODE_SECRET, OTHERS_SECRET = "dummy-of-the-node", "dummy-of-carol"
 class Team:
     """A controller with the operator `olga`, and the users `bob` and `carol`."""
 
-    def __init__(self, hosts):
-        self.hosts, self.host = hosts, hosts[0]
+    def __init__(self, hosts, cpus=(0, 4), options=()):
+        self.hosts, self.host, self.options = hosts, hosts[0], options
         for host in hosts:
             host.environment["DATABASE_PASSWORD"] = NODE_SECRET
             host.locate(host.environment["HOME"]).joinpath(".netrc").write_text(NODE_SECRET)
             host.locate(host.environment["TMPDIR"]).joinpath("note").write_text(NODE_SECRET)
-        RayCluster(hosts, [0, 4], jobs=True)  # an operator's packages need the agents
+        RayCluster(hosts, cpus, jobs=True)  # an operator's packages need the agents
         self.home = Path(self.host.environment["HOME"])
         self.state = self.host.locate(self.home / "runs")
         self.looks = hosts.folder / "looks"
@@ -61,7 +61,7 @@ class Team:
         return (self.state / name / "journal").exists()
 
     def start_controller(self):
-        command = ["ripieno", "controller", "--listen", f"{self.host.address}:7300"]
+        command = ["ripieno", "controller", "--listen", f"{self.host.address}:7300", *self.options]
         self.controller = self.host.start(command, log=self.hosts.folder / "controller.log", cwd=self.home)
         self.until(lambda: self.call("controller", "users", check=False)[0] == 0)
 
@@ -186,3 +186,10 @@ def test_doctor_tries_the_layers_on_each_node(team):
     findings = map(json.loads, team.call("doctor", "--no-runs", "--json")[1].splitlines())
     (finding,) = (finding for finding in findings if finding["what"] == "confinement")
     assert (finding["advice"], "host-0, host-1" in finding["found"]) == ("", True)
+
+
+def test_an_engine_that_is_a_ray_job_reaches_no_secret():
+    with Hosts(1) as hosts:
+        team = Team(hosts, [4], ["--engines-on-ray"])
+        team.run("bob", "search", {**SPECS["search"], "callbacks": ["objective:Look"]})
+        assert {(look["where"], *look["reached"]) for look in team.read_looks("search")} == {("engine",), ("trial",)}

@@ -54,7 +54,13 @@ class Exported(T):
 """
 
 OBJECTIVE = """
+import ripieno
 from look import look
+
+class Look(ripieno.Callback):
+    def __init__(self):
+        look("engine")
+
 def fit(config):
     look("trial")
     return {"loss": (config["x"] - 2) ** 2}
