@@ -40,7 +40,8 @@ def log_to_stderr(level: str, clock: Callable[[], float] | None = None, *, struc
     processors: list[Any] = [structlog.processors.format_exc_info, render_sentence]
     if structured or ENGINE_VARIABLE in os.environ:
         colors = sys.stderr.isatty() and not os.environ.get("NO_COLOR")
-        renderer = structlog.dev.ConsoleRenderer(colors=colors, pad_event_to=0)
+        tracebacks = structlog.dev.plain_traceback  # the default shows local variables, which may hold secrets
+        renderer = structlog.dev.ConsoleRenderer(colors=colors, pad_event_to=0, exception_formatter=tracebacks)
         processors = [structlog.processors.add_log_level, add_time, renderer]
     structlog.configure(
         processors, wrapper_class=structlog.make_filtering_bound_logger(level), logger_factory=_create_stderr_logger

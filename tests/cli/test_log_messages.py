@@ -64,3 +64,14 @@ def test_color_can_be_disabled(monkeypatch, capsys):
         log_to_stderr("info", structured=True)
         log.info("worker_joined")
         assert ("\x1b[" in capsys.readouterr().err) is (not wanted)
+
+
+def test_a_traceback_shows_no_local_variable(capsys):
+    log_to_stderr("info", structured=True)
+    password = "dummy-" + "secret"
+    try:
+        int(None, len(password))
+    except TypeError:
+        log.exception("run_error", run="a")
+    output = capsys.readouterr().err
+    assert ("TypeError" in output, password in output) == (True, False)
