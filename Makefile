@@ -1,6 +1,6 @@
 # Start with `make run` and `make test`. `make help` lists the other targets.
 #
-#   PYTHON=/path/to/python3   interpreter; default: the first found of python3.11, 3.12, 3.13 and python3
+#   PYTHON=/path/to/python3   interpreter; default: python3.14, or else python3
 #   TORCH_INDEX=URL           package index for torch; https://download.pytorch.org/whl/cpu is the small CPU-only build
 #   WORKER_GPUS=N             GPUs for each of the eight workers of `make run`: 0.125 on one GPU, 1 on eight
 SHELL := bash
@@ -9,9 +9,10 @@ SHELL := bash
 # Containers often set this, which makes each of the tests' hundreds of processes recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
-# Pick the first interpreter that is new enough and can create a venv (on Debian, that needs python3-venv).
-USABLE := import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 11))
-PYTHON ?= $(shell for python in python3.11 python3.12 python3.13 python3; do \
+# Ray has no build for a later Python than that in .python-version.
+VERSION := $(shell cat .python-version)
+USABLE := import ensurepip, sys, venv; sys.exit(not sys.version.startswith("$(VERSION)."))
+PYTHON ?= $(shell for python in python$(VERSION) python3; do \
 	$$python -c '$(USABLE)' 2>/dev/null && echo $$python && break; done)
 BIN := .venv/bin
 EDITABLE := .editable/site-packages
@@ -32,8 +33,8 @@ help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 15
 
 $(RUNS): pyproject.toml constraints.txt
-	@test -n "$(PYTHON)" || { echo "No Python >= 3.11 with venv support was found. On Debian: apt-get install python3-venv;" \
-	  "or: make PYTHON=/path/to/python3.11"; exit 2; }
+	@test -n "$(PYTHON)" || { echo "No Python $(VERSION) with venv support was found. Install one, for example with" \
+	  "\`uv python install $(VERSION)\`; or: make PYTHON=/path/to/python$(VERSION)"; exit 2; }
 	@echo "1/3  .venv, with $$($(PYTHON) --version)"
 	@$(PYTHON) -m venv .venv
 	@echo "2/3  torch"

@@ -22,7 +22,7 @@ def read_anonymous_bytes(pid: int) -> int:
     """Return a process's share of the pages that belong to no file, or 0 if it has exited."""
     try:
         found = re.search(r"Pss_Anon: +(\d+)", Path(f"/proc/{pid}/smaps_rollup").read_text())
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0
     return 1024 * int(found[1]) if found else 0
 

@@ -2,12 +2,15 @@
 
 import ctypes
 import importlib
+import multiprocessing
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from ripieno._shared.code_importer import follow_import_path, is_copy
+from ripieno._shared.private_names import PrivateNameMissing, set_private
 
 
 def make_python_command(module: str, *arguments: str) -> list[str]:
@@ -24,8 +27,18 @@ def call_entry(entry: str, argument: str, path: Sequence[str]) -> None:
     """Call `module:function` with `argument`, after prepending the parent's `path` to `sys.path`."""
     prepend_sys_path(path)
     follow_import_path()
+    fork_by_default()
     module, _, function = entry.partition(":")
     getattr(importlib.import_module(module), function)(argument)
+
+
+def fork_by_default() -> None:
+    """Have `multiprocessing` fork, since a new interpreter lacks the run's copy of its code and its pickled classes.
+
+    After `set_start_method`, the user's own call of that function would fail.
+    """
+    with suppress(PrivateNameMissing):
+        set_private(multiprocessing, "context._default_context._default_context", multiprocessing.get_context("fork"))
 
 
 def prepend_sys_path(path: Sequence[str]) -> None:

@@ -115,7 +115,7 @@ class MmapCache:
             return memoryview(_map(descriptor, self._protection))  # mmap duplicates the descriptor
         array = numpy.frombuffer(memory, dtype=numpy.uint8)
         finalize(array, os.close, os.dup(descriptor)).atexit = False
-        return memoryview(array)  # type: ignore[arg-type]  # numpy declares no buffers before Python 3.12
+        return memoryview(array)
 
     def prune(self) -> None:
         """Unmap the files that were unlinked. Their memory is freed with their last view."""

@@ -9,12 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import fields
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-def accept_other_releases(request: type[T]) -> type[T]:
+def accept_other_releases[T](request: type[T]) -> type[T]:
     """Have a frozen dataclass with slots take the defaults of the fields that a pickle lacks, and drop unknown ones."""
 
     def set_state(self: Any, values: Sequence[object]) -> None:

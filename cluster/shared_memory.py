@@ -234,7 +234,7 @@ class SharedFolder:
         """
         try:
             return self._view(self._get_path(name))
-        except (FileNotFoundError, BlockingIOError):
+        except FileNotFoundError, BlockingIOError:
             return self._read_spilled(name)
 
     def __contains__(self, name: str) -> bool:

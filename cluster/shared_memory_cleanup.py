@@ -65,7 +65,7 @@ def reap_folder(path: Path, move_to: Path | None = None) -> bool:
                 Path(value.path).rename(move_to / value.name)
         remove_folder(path)
         return True
-    except (BlockingIOError, FileNotFoundError):
+    except BlockingIOError, FileNotFoundError:
         return False
     finally:
         os.close(owner)

@@ -37,7 +37,7 @@ def main() -> None:
     reap(status, owner, grace_s, lambda: _spawn(arguments))
 
 
-def reap(status: int, owner: int, grace_s: float, spawn: "Callable[[], int]") -> None:
+def reap(status: int, owner: int, grace_s: float, spawn: Callable[[], int]) -> None:
     """Supervise the process whose ID `spawn` returns. This function returns in both of the reaper's processes."""
     os.set_inheritable(status, False)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -69,7 +69,7 @@ def read_scheduler_pid() -> int:
     return int(os.environ.get(SCHEDULER_VARIABLE) or 0)
 
 
-def _wait_for_signal() -> "signal.struct_siginfo | None":
+def _wait_for_signal() -> signal.struct_siginfo | None:
     received = signal.sigtimedwait(SIGNALS, POLL_S)
     if received is None or received.si_signo != signal.SIGTERM or not received.si_pid:
         return received
@@ -163,7 +163,7 @@ def _list_children() -> set[int]:
             with open(f"/proc/{name}/stat", "rb") as stat:  # noqa: PTH123
                 if int(stat.read().rpartition(b")")[2].split()[1]) == own_pid:
                     children.add(int(name))
-        except (OSError, IndexError):
+        except OSError, IndexError:
             continue  # the process has ended
     return children
 

@@ -3,7 +3,7 @@
 #   docker build -f deploy/Dockerfile -t ripieno:0.7.0 .
 #   docker build -f deploy/Dockerfile -t ripieno:0.7.0 --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu130 .
 #   docker run --rm --init --shm-size=2g ripieno:0.7.0 run examples/fashion_mnist/train.yaml
-FROM python:3.11.15-slim-bookworm
+FROM python:3.14.8-slim-bookworm
 
 # KubeRay's probes use wget. It is not pinned, because Debian keeps only the newest version.
 # hadolint ignore=DL3008

@@ -170,7 +170,7 @@ def _parse_json(text: str) -> tuple[bool, Any]:
     """
     try:
         return text.lstrip()[:1] in ("{", "["), json.loads(text, parse_float=_parse_number)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False, None
 
 
@@ -178,7 +178,7 @@ def _construct(loader: yaml.SafeLoader, root: yaml.Node) -> Any:
     """Construct the document, turning PyYAML's various errors for a mismatched tag into `yaml.YAMLError`."""
     try:
         return loader.construct_document(root)
-    except (yaml.YAMLError, RecursionError):
+    except yaml.YAMLError, RecursionError:
         raise
     except Exception as error:
         raise yaml.YAMLError(f"a value does not fit its tag ({type(error).__name__}: {error})") from error

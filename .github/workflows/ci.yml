@@ -12,11 +12,11 @@ env:
   TORCH_INDEX: https://download.pytorch.org/whl/cpu
 
 jobs:
-  everything:          # Debian 12 and Python 3.11, as root, with Fashion-MNIST
+  everything:          # Debian 12 and Python 3.14, as root, with Fashion-MNIST
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --shm-size=2g --init --privileged  # network namespaces stand in for hosts
     steps:
       - uses: actions/checkout@v4

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from benchmarks.baseline_environments import ensure_environment
 
-REQUIREMENTS = ("ray[train]==2.60.0", "torch==2.13.0")
+REQUIREMENTS = ("ray[train]==2.61.0", "torch==2.13.0")
 
 
 def ensure_ray_train_python() -> Path:

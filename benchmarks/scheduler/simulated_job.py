@@ -128,7 +128,9 @@ class SimulatedJob:
         self._measured[key] = step_s, exchange_s
         self._most = max(self._most, gpus)
         if self._estimate is not None and not new:
-            predicted = self._estimate.step_times(np.array(gpus), np.array(nodes > 1), np.array(self._atomic))
+            predicted = self._estimate.step_times(
+                np.array(gpus, float), np.array(nodes > 1), np.array(self._atomic, float)
+            )
             if all(
                 abs(log(one / other)) < SURPRISE
                 for one, other in zip(predicted, (step_s - exchange_s, step_s), strict=True)
@@ -179,7 +181,7 @@ class SimulatedJob:
 
     def _speeds(self, batch_options: Batches, gpus: int, across: bool) -> Any:
         assert self._estimate is not None
-        passes, last = self._estimate.step_times(np.array(gpus), np.array(across), batch_options.atomic)
+        passes, last = self._estimate.step_times(np.array(gpus, float), np.array(across), batch_options.atomic)
         norm2, variance = self._noise
         gains = (variance + norm2) / (variance * self.application.initial / batch_options.total + norm2)
         return gains / (batch_options.accumulations * passes + last)

@@ -141,5 +141,5 @@ class Application:
         times = [np.mean(groups[point], axis=0) for point in points]
         for row in read_rows(self._folder / "scalability.csv"):
             points.append((int(row["num_nodes"]), int(row["num_replicas"]), int(row["local_bsz"])))
-            times.append([float(row["step_time"]), float(row["sync_time"])])
+            times.append(np.array([float(row["step_time"]), float(row["sync_time"])]))
         return LinearNDInterpolator(np.array(points, dtype=float), np.array(times))

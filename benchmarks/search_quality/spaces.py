@@ -57,8 +57,8 @@ class Block(nn.Module):
 
     def forward(self, inputs: Tensor) -> Tensor:
         outputs: Tensor = self.conv(inputs)
-        outputs = self.activation(self.norm(outputs) if self.norm else outputs)
-        return inputs + outputs if self.residual else outputs
+        activated: Tensor = self.activation(self.norm(outputs) if self.norm else outputs)
+        return inputs + activated if self.residual else activated
 
 
 class Network(nn.Module):

@@ -83,7 +83,8 @@ def measure_rank(ranks: int, seed: int, *, rebatch: bool) -> dict[str, Any]:
         return torch.empty(len(sizes), max(sizes), device="meta")
 
     own = range(0, SAMPLES, 16)[: STEPS * ACCUMULATE * BATCH_SIZE]
-    loader = DataLoader(lengths, BATCH_SIZE, sampler=own, collate_fn=collate)
+    dataset: Any = lengths
+    loader = DataLoader[int](dataset, BATCH_SIZE, sampler=own, collate_fn=collate)
     check_rebatch(loader, model, lambda module, _: module(torch.ones(1)), cost=lengths)
     model(torch.ones(1)).backward()
     start_s = time.process_time()

@@ -147,7 +147,7 @@ def _load_verified(folder: Path) -> KeyPair:
     require_valid_now(pair.certificate, folder / CERTIFICATE_FILE)
     try:
         pair.certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         raise CertificateInvalid(
             str(folder / CERTIFICATE_FILE),
             f"was not signed by the CA in {AUTHORITY_FILE} in the same folder; "

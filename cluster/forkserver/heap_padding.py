@@ -22,7 +22,7 @@ def fill_free_blocks() -> None:
     gc.freeze()  # a later collection would free more blocks
     gc.collect()  # empties the free lists
     # Evicting an entry of the type cache writes to the page of its name.
-    getattr(sys, "_clear_internal_caches" if sys.version_info >= (3, 13) else "_clear_type_cache", list)()
+    getattr(sys, "_clear_internal_caches", list)()
     for size in OBJECT_SIZES:
         for _ in range(BYTES_PER_SIZE // size):
             ctypes.pythonapi.PyObject_Malloc(ctypes.c_size_t(size))

@@ -82,7 +82,7 @@ class CallChannel:
                     self._replies.pop(message.id).set_result(message)
                 else:
                     Thread(target=self._answer, args=(message,), name=message.name, daemon=True).start()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             pass
         finally:
             with self._lock:

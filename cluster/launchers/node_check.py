@@ -98,8 +98,8 @@ class NodeCheck(NamedTuple):
         """Check a node. `call` runs a function there, with a number of GPUs; see `call_on_node` for its errors."""
         if self == TRIAL_OF_CONFINEMENT:
             return NodeReport(CheckResult(call(explain_unconfinable, 0)))
-        report: NodeReport
-        report, is_probed = call(lambda: self._inspect_here(request), 0)
+        inspected: tuple[NodeReport, bool] = call(lambda: self._inspect_here(request), 0)
+        report, is_probed = inspected
         if not is_probed:
             return report
         try:

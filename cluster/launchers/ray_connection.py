@@ -141,7 +141,7 @@ def _start_bare_node(actors: int, options: Mapping[str, Any], *, runs_user_tasks
     """Start a `BareNode`, or a plain node if this Ray version has different internals. Raises StartFailed."""
     try:
         from ripieno.cluster.launchers.minimal_ray_node import AGENT_CONFIG, CONFIG, bare_nodes, prestart_actors
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         _init(NEW_INSTANCE, **options)
         return
     with bare_nodes(runs_user_tasks=runs_user_tasks):

@@ -16,7 +16,7 @@ from functools import cache, wraps
 from importlib import import_module
 from pathlib import Path
 from threading import current_thread, main_thread
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import psutil
 import ray
@@ -30,16 +30,13 @@ from ripieno.cluster.launchers.launcher_interface import ResourceRequest
 from ripieno.cluster.launchers.ray_log_file import log_ray_to_file
 from ripieno.cluster.launchers.service_connection import find_service
 
-OLDEST_RAY = "2.53"
+OLDEST_RAY = "2.55"
 CONNECT_TIMEOUT_S = 3.0
 """Connection timeout. Ray itself would retry for minutes and then exit the process."""
 REQUEST_TIMEOUT_S = 20.0
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def _prefer_private_api(fallback: Callable[P, T]) -> Callable[P, T]:
+def _prefer_private_api[**P, T](fallback: Callable[P, T]) -> Callable[P, T]:
     @wraps(fallback)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
         _require_supported_ray()

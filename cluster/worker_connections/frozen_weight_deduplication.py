@@ -78,7 +78,7 @@ def _find_frozen_ranges(value: memoryview) -> list[tuple[int, int]]:
         frozen = (entry for name, entry in json.loads(header).items() if name.startswith(FROZEN))
         for first, last in sorted(tuple(start + int(offset) for offset in entry["data_offsets"]) for entry in frozen):
             runs.append((runs.pop()[0] if runs and runs[-1][1] == first else first, last))
-    except (ValueError, TypeError, KeyError, AttributeError):
+    except ValueError, TypeError, KeyError, AttributeError:
         return []
     return [(first, last) for first, last in runs if start <= first <= last - MIN_BYTES and last <= len(value)]
 

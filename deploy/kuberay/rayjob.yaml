@@ -23,7 +23,7 @@ spec:
           image: ripieno:0.7.0
           securityContext: &container {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
   rayClusterSpec:
-    rayVersion: 2.60.0
+    rayVersion: 2.61.0
     authOptions: {mode: token}
     headGroupSpec:         # coordinates and stores the run; has no workers
       rayStartParams: {num-cpus: "0", object-store-memory: "104857600"}

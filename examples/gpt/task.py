@@ -24,11 +24,11 @@ class Bytes(Task):
 
     window = 128
 
-    def model(self, width: int = 320, layers: int = 8, heads: int = 5) -> "Gpt":
+    def model(self, width: int = 320, layers: int = 8, heads: int = 5) -> Gpt:
         """Build the GPT, with 9,987,200 parameters by default. `width` must be a multiple of `heads`."""
         return Gpt(self.window, width, layers, heads)
 
-    def data(self, split: Split) -> "Windows":
+    def data(self, split: Split) -> Windows:
         return Windows(self.text(split), self.window, limit=None if split == Split.TRAIN else EVALUATION_WINDOWS)
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
@@ -99,6 +99,6 @@ class Block(nn.Module):
     def forward(self, hidden: Tensor) -> Tensor:
         query, key, value = self.asked(self.first(hidden)).unflatten(2, (3, self.heads, -1)).permute(2, 0, 3, 1, 4)
         attended = functional.scaled_dot_product_attention(query, key, value, is_causal=True)
-        hidden = hidden + self.answered(attended.transpose(1, 2).flatten(2))
-        update: Tensor = self.thought(self.second(hidden))
-        return hidden + update
+        mixed: Tensor = hidden + self.answered(attended.transpose(1, 2).flatten(2))
+        update: Tensor = self.thought(self.second(mixed))
+        return mixed + update

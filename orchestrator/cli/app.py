@@ -18,6 +18,7 @@ import typer
 from rich.console import Console
 from rich.text import Text
 
+from ripieno.cluster.child_process_entry_points import fork_by_default
 from ripieno.orchestrator.cli import admin_commands, queue_commands, run_inspection_commands
 from ripieno.orchestrator.cli.controller_commands import service
 from ripieno.orchestrator.cli.external_program_arguments import (
@@ -213,6 +214,7 @@ def run(
 
     derived, show = build_default_spec(spec) if spec else None, _select_output_mode(json, quiet)
     beside = [spec.absolute().parent] if spec and not spec.is_dir() else []  # a project's siblings are not its code
+    fork_by_default()
     add_import_paths(*([derived.folder] if derived else []), Path.cwd(), *beside)
     call = Call(RUN_SPEC if spec else RUN_COMMAND, debug=debug)
     overrides += _make_flag_overrides(serve, state)
@@ -363,6 +365,7 @@ def predict(
     file_format = predict_command.select_format(to) or "parquet"
     section = {"workers": workers, "split": split, "files": paths, "format": file_format, "encoding": encoding}
     spec = predict_command.build_predict_spec(trained, section)
+    fork_by_default()
     add_import_paths(*trained.started.paths, Path.cwd())
     with use_original_directory(trained.started), freeze_code():
         source, location = locate_spec(Call(PREDICT), spec, overrides or ())
@@ -585,6 +588,7 @@ complete_help(app)
 
 def _resume_run(run: RecordedRun, prestart: Prestart, show: OutputMode) -> Outcome:
     """Resume a run or a chain."""
+    fork_by_default()
     add_import_paths(Path.cwd())  # fallback for importing the task if the run's original folders are gone
     from ripieno.orchestrator.cli.foreground_run import run_in_foreground
     from ripieno.orchestrator.cli.log_config import log_to_stderr

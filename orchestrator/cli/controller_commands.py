@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 LOOPBACK = ("127.", "localhost", "[::1]")
 MAX_LIMIT = 1e6
 CHECK_TIMEOUT_S = 300.0
-T = TypeVar("T", int, float)
 
 Local = Annotated[bool, typer.Option("--local", help="Use this machine's CPUs and GPUs instead of a cluster.")]
 PolicyName = Annotated[
@@ -253,7 +252,9 @@ for command in (
     service.command()(command)
 
 
-def _parse_named_numbers(texts: Sequence[str], number: Callable[[str], T], option: str) -> Mapping[str, T]:
+def _parse_named_numbers[T: (int, float)](
+    texts: Sequence[str], number: Callable[[str], T], option: str
+) -> Mapping[str, T]:
     found = {}
     for text in texts:
         user, _, value = text.rpartition("=")

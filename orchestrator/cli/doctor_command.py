@@ -28,7 +28,7 @@ from ripieno.orchestrator.runs.client.credentials_file import Access, Controller
 from ripieno.orchestrator.supported_platforms import CLIENT_ADVICE, is_linux
 
 GIB = 1 << 30
-TESTED_PYTHONS = ("3.11", "3.12", "3.13")
+TESTED_PYTHONS = ("3.14",)
 FASHION_MNIST = Path(os.environ.get("FASHION_MNIST", "/usr/share/datasets/fashion-mnist"))
 MULTI_NODE_HINT = (
     "To use several nodes, run `ray start --head` here and `ray start --address=HOST:6379` on each other node, then "
@@ -318,7 +318,7 @@ def _is_reachable(uri: str) -> bool:
     try:
         with urllib.request.urlopen(f"{redact_credentials(uri).rstrip('/')}/health", timeout=3) as answer:
             return bool(answer.status == 200)
-    except (OSError, ValueError, HTTPException):
+    except OSError, ValueError, HTTPException:
         return False
 
 

@@ -26,7 +26,7 @@ class TolerantStream:
     def write(self, text: str) -> int:
         try:
             return self._stream.write(text)
-        except (BrokenPipeError, ValueError):  # ValueError: the stream was closed
+        except BrokenPipeError, ValueError:  # ValueError: the stream was closed
             self._redirect_to_null()
             return len(text)
 
@@ -36,7 +36,7 @@ class TolerantStream:
     def flush(self) -> None:
         try:
             self._stream.flush()
-        except (BrokenPipeError, ValueError):
+        except BrokenPipeError, ValueError:
             self._redirect_to_null()
 
     def close(self) -> None:

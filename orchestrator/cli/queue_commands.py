@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from ripieno.orchestrator.runs.client.response_types import SubmittedRun
 
 Run = Annotated[str, typer.Argument(metavar="RUN", help="Full name of a submitted run.")]
-T = TypeVar("T")
 MAX_FINISHED_SHOWN, MAX_FINISHED_SEARCHED = 20, 100
 MAX_QUEUED_SHOWN = 100
 
@@ -195,7 +194,7 @@ def find_submitted(run: str, state: Path, *, quiet: bool = False) -> SubmittedRu
     return _query_controller(state, lambda client: client.run(run), quiet=quiet)
 
 
-def _query_controller(state: Path, request: Callable[[Client], T], *, quiet: bool = False) -> T | None:
+def _query_controller[T](state: Path, request: Callable[[Client], T], *, quiet: bool = False) -> T | None:
     """Query the controller, or return None, with a warning unless there is no controller or no such run."""
     from ripieno.orchestrator.runs.client.credentials_file import (
         AccessFileInvalid,

@@ -71,5 +71,5 @@ def fetch_trials_so_far(run: str, state: Path) -> TrialsSoFar:
     try:
         Client(state).execute("show", [run], ["--json"], None, lambda stdout, _: output.extend(stdout))
         return msgspec.convert(json.loads(output).get(KEY, {}), TrialsSoFar)
-    except (RipienoError, ValueError):
+    except RipienoError, ValueError:
         return TrialsSoFar()

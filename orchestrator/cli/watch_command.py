@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import typer
 from msgspec import structs
@@ -38,8 +38,6 @@ UNREACHABLE_MESSAGE = "the controller is unreachable; runs in progress are not a
 
 _CONTROLS = re.compile(rb"\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]|\xc2[\x80-\x9f]|\xc2(?=[^\x80-\xbf])")
 """Terminal control codes in UTF-8. The log has whatever the task printed in the engine's process."""
-
-T = TypeVar("T")
 
 
 def watch_runs(client: Client, names: Sequence[str], state: Path, *, live: bool = True) -> NoReturn:
@@ -75,7 +73,7 @@ def follow_table(client: Client, names: Sequence[str]) -> list[SubmittedRun]:
     """Show runs until each has ended or is halted, and return their last records."""
     warn_once = cache(partial(print, UNREACHABLE_MESSAGE, file=sys.stderr))
 
-    def ask(request: Callable[[], T]) -> T:
+    def ask[T](request: Callable[[], T]) -> T:
         return _retry_until_answered(request, warn_once)
 
     with _open_table_view() as show:
@@ -210,7 +208,7 @@ def _follow_log(client: Client, run: str) -> SubmittedRun:
         time.sleep(POLL_INTERVAL_S)
 
 
-def _retry_until_answered(ask: Callable[[], T], on_unreachable: Callable[[], None]) -> T:
+def _retry_until_answered[T](ask: Callable[[], T], on_unreachable: Callable[[], None]) -> T:
     """Retry `ask` until a controller answers, calling `on_unreachable` after each failure."""
     since_s = time.monotonic()
     while True:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 from urllib.parse import urlsplit
 
 import structlog
@@ -164,13 +164,12 @@ def parse_policy(text: bytes | str) -> TeamPolicy:
         raise Refused("\n".join(["the policy is invalid and was not changed:", *problems])) from None
 
 
-Setting = TypeVar("Setting", TeamPolicy, Maintenance)
 _TABLE = Table("settings", MetaData(), Column("name", String(100), primary_key=True), Column("value", Text))
 _VALUE = select(_TABLE.c.value).where(_TABLE.c.name == bindparam("name"))
 _NAMES = {TeamPolicy: "policy", Maintenance: "maintenance"}
 
 
-def load_setting(queue: Queue, kind: type[Setting]) -> Setting:
+def load_setting[Setting: (TeamPolicy, Maintenance)](queue: Queue, kind: type[Setting]) -> Setting:
     """Return the stored setting, or the default. Raises QueueUnusable."""
     rows = queue.execute(_VALUE, {"name": _NAMES[kind]})
     try:

@@ -146,7 +146,7 @@ def take_database_password(database: str) -> str:
     os.environ.pop("RIPIENO_DATABASE", None)
     try:
         url = make_url(database)
-    except (ArgumentError, ValueError):  # empty means SQLite; the queue reports an invalid URL
+    except ArgumentError, ValueError:  # empty means SQLite; the queue reports an invalid URL
         return database
     if url.get_backend_name() == "postgresql":
         secrets = {key: value for name, key in LIBPQ_VARIABLES.items() if (value := os.environ.pop(name, ""))}

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
 import msgspec
@@ -238,7 +239,7 @@ class LocalEngines:
                 server, entry_point = self._clean_server.warm_up(start.confinement.variables), CONFINED_ENTRY
                 trusted = {**os.environ, **self._ray()}
                 argument = msgspec.json.encode((command.words, start, trusted.get("RAY_ADDRESS", ""))).decode()
-                stdin = stack.enter_context(_open_in_memory(json.dumps(trusted).encode()))
+                stdin = stack.enter_context(_open_unnamed(json.dumps(trusted).encode()))
                 options["inheritance"] = self._clean_server.make_inheritance()
             streams = stdin.fileno(), output.fileno(), output.fileno()
             try:
@@ -390,11 +391,11 @@ def get_log_path(folder: Path, run: str) -> Path:
     return folder / f"{run}.log"
 
 
-def _open_in_memory(content: bytes) -> BinaryIO:
-    file = os.fdopen(os.memfd_create("ripieno"), "rb+", buffering=0)
-    file.write(content)
-    file.seek(0)
-    return file
+@contextmanager
+def _open_unnamed(content: bytes) -> Iterator[BinaryIO]:
+    with TemporaryFile(buffering=0) as file:
+        file.write(content)
+        yield file
 
 
 def _get_run_folder(entry: Entry) -> RunFolder:

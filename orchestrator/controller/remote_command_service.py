@@ -140,7 +140,7 @@ class CommandService(GuardedService):
                     timer.cancel()
 
     @require_role(Role.VIEW, audited=False, action=lambda request: request.command[:20])
-    def _execute(self, request: pb.ExecuteRequest, caller: Caller) -> Generator[pb.ExecuteResponse, None, None]:
+    def _execute(self, request: pb.ExecuteRequest, caller: Caller) -> Generator[pb.ExecuteResponse]:
         command = COMMANDS.get(request.command)
         if command is None or any(word.partition("=")[0] not in command.options for word in request.options):
             raise Refused(
@@ -198,7 +198,7 @@ class CommandService(GuardedService):
         user: str,
         runs_code: bool,
         confined: Start | None,
-    ) -> Generator[pb.ExecuteResponse, None, None]:
+    ) -> Generator[pb.ExecuteResponse]:
         """Yield a command's output, then its files, then its exit code. `target` is the user's name for `OUTPUT`."""
         with self._slots.hold(user, runs_code) as free:
             if not free:

@@ -209,7 +209,7 @@ def _has_secrets(withheld: Path) -> bool:
         return withheld.exists() and (
             not withheld.is_file() or any(value is not None for _, value in json.loads(withheld.read_bytes()))
         )
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return True
 
 

@@ -92,5 +92,5 @@ class RunDescriber:
 def _describe_task(entry: Entry) -> str:
     try:
         return sanitize_text(format_task({"task": "", **entry.spec})[:MAX_SHOWN_CHARS])
-    except (AttributeError, KeyError, TypeError, ValueError):  # a damaged spec must not hide the other runs
+    except AttributeError, KeyError, TypeError, ValueError:  # a damaged spec must not hide the other runs
         return "?"

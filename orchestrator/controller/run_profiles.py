@@ -25,5 +25,5 @@ def _load_profile(stored: str) -> RunProfile:
     try:
         spec = parse_stored(json.loads(stored))
         return build_profile(spec) if len(spec.given) == 1 else RunProfile()
-    except (ValueError, BadInput):
+    except ValueError, BadInput:
         return RunProfile()

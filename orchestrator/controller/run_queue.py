@@ -612,16 +612,16 @@ def _parse_row(row: Sequence[Any]) -> Entry:
     fields = dict(zip(_FIELDS, row, strict=True))
     try:
         fields["placement"] = _decode_placement(fields["placement"])
-    except (msgspec.DecodeError, TypeError):  # the next pass derives it from Ray's reservations
+    except msgspec.DecodeError, TypeError:  # the next pass derives it from Ray's reservations
         fields["placement"] = NO_PLACEMENT
     try:
         fields["ledger"] = _decode_ledger(fields["ledger"])
-    except (msgspec.DecodeError, TypeError):  # no reason to fail the run
+    except msgspec.DecodeError, TypeError:  # no reason to fail the run
         fields["ledger"] = EMPTY_LEDGER
     try:
         decoded = {name: msgspec.json.decode(fields[name]) for name in _JSON_FIELDS}
         return msgspec.convert(fields | decoded, Entry)
-    except (msgspec.MsgspecError, TypeError, RecursionError):  # json reads more than msgspec, such as NaN
+    except msgspec.MsgspecError, TypeError, RecursionError:  # json reads more than msgspec, such as NaN
         readable = {"run": fields["run"], "spec": {}, "cwd": "", "folder": "", "kind": "CPU", "submitted_s": 0.0}
     damaged = []
     for name, value in fields.items():
@@ -629,7 +629,7 @@ def _parse_row(row: Sequence[Any]) -> Entry:
             field = {name: json.loads(value) if name in _JSON_FIELDS else value}
             msgspec.convert(readable | field, Entry)
             readable |= field
-        except (ValueError, TypeError, RecursionError):
+        except ValueError, TypeError, RecursionError:
             damaged.append(name)
     damage = f"the run's record in the queue is damaged ({', '.join(damaged)}); delete the run and submit it again"
     return msgspec.convert({**readable, "damage": damage if damaged else ""}, Entry)
@@ -640,7 +640,9 @@ def is_same_spec(first: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
 
     That is `behavior`, which an upgrade raises, and a registry that only one of two shells exported.
     """
-    specs = [{**spec, "behavior": None, "tracking": dict(spec.get("tracking") or {})} for spec in (first, other)]
+    specs: list[dict[str, Any]] = [
+        {**spec, "behavior": None, "tracking": dict(spec.get("tracking") or {})} for spec in (first, other)
+    ]
     if not all("registry_uri" in spec["tracking"] for spec in specs):
         for spec in specs:
             spec["tracking"].pop("registry_uri", None)

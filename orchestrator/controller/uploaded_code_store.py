@@ -117,7 +117,7 @@ class Packages:
             shutil.rmtree(part.with_suffix(UNPACKED), ignore_errors=True)
             temporary.rename(part.with_suffix(UNPACKED))
             part.rename(part.with_suffix(ARCHIVE))
-        except (zipfile.BadZipFile, ValueError):
+        except zipfile.BadZipFile, ValueError:
             raise PackageInvalid from None
         finally:
             part.unlink(missing_ok=True)

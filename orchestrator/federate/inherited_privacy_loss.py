@@ -89,7 +89,7 @@ def _trace(source: str, spec: Spec, visited: frozenset[Path]) -> PrivacyRecord:
     try:
         found = find_models(source, state, spec.tracking_uri(state), spec.tracking.registry_uri)
         return PrivacyRecord.combine(_read_history(model.name, model.path.resolve(), visited) for model in found)
-    except (BadInput, OSError, ValueError):  # the preflight check reports an invalid source
+    except BadInput, OSError, ValueError:  # the preflight check reports an invalid source
         return PrivacyRecord.unknown(source)
 
 
@@ -108,5 +108,5 @@ def _read_history(name: str, path: Path, visited: frozenset[Path]) -> PrivacyRec
 def _read_sample_event(files: RunFolder) -> PrivacyEvent:
     try:
         return msgspec.json.decode((files.results / PRIVACY_FILE).read_bytes(), type=list[PrivacyEvent])[-1]
-    except (OSError, IndexError, msgspec.DecodeError):
+    except OSError, IndexError, msgspec.DecodeError:
         return UNKNOWN_EVENT

@@ -28,7 +28,7 @@ def choose_clients(spec: Spec, context: Context) -> Iterator[Violation]:
         return
     try:
         names = _read_names(context, natural.by)
-    except (Exception, SystemExit):  # `check_clients` reports it
+    except Exception, SystemExit:  # `check_clients` reports it
         return
     if federate.awaits_client_count and 0 < len(names) <= MAX_CLIENTS:
         yield Violation((CLIENTS,), "", fallback=len(names))

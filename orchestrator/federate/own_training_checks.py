@@ -132,5 +132,5 @@ def _describe_missing_loss(context: Context) -> str:
 def _count_samples(context: Context, split: Split) -> int:
     try:
         return context.samples(split)
-    except (Exception, SystemExit):  # errors of the user's dataset are reported elsewhere
+    except Exception, SystemExit:  # errors of the user's dataset are reported elsewhere
         return 0

@@ -109,7 +109,7 @@ def _check_personal(context: Context, federate: Federate) -> Iterator[Violation]
         return
     try:
         layout = context.model(federate.build_arguments).layout
-    except (Exception, SystemExit):  # errors of the user's model are reported elsewhere
+    except Exception, SystemExit:  # errors of the user's model are reported elsewhere
         return
     keys: Keys = ("federate", "personal")
     for pattern in federate.personal:
@@ -194,7 +194,7 @@ def _check_dp_sgd_model(context: Context, federate: Federate) -> Iterator[Violat
         yield reject(("federate", "local", "privacy"), f"{why}Remove order(), or remove privacy.", ("task",))
     try:
         modules = dict(context.model(federate.build_arguments).module.named_modules())
-    except (Exception, SystemExit):  # errors of the user's model are reported elsewhere
+    except Exception, SystemExit:  # errors of the user's model are reported elsewhere
         return
     if found := [name for name, module in modules.items() if isinstance(module, _BatchNorm)]:
         why = f"needs per-sample gradients, but the BatchNorm layer {found[0]!r} mixes the samples of a "
@@ -207,7 +207,7 @@ def _load_split(context: Context, split: Split) -> Dataset[Any] | None:
     try:
         dataset = context.whole_dataset(split)
         len(dataset)  # type: ignore[arg-type]  # torch's Dataset does not declare __len__
-    except (Exception, SystemExit):
+    except Exception, SystemExit:
         return None
     return dataset
 

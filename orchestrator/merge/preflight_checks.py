@@ -81,7 +81,7 @@ def _check_other_arguments(context: Context, spec: Spec) -> Iterator[Violation]:
             convert_source(state, found.arguments, common, context)
         except OutputsDiffer as error:
             yield reject(keys, f"cannot be merged: in {found.name}, {error}", ("merge", "method"))
-        except (Exception, SystemExit):  # the model may need a worker, which repeats this check
+        except Exception, SystemExit:  # the model may need a worker, which repeats this check
             continue
 
 
@@ -99,7 +99,7 @@ def _check_member_outputs(context: Context, merge: Merge, sources: Sequence[Spec
         try:
             model = context.new_model(merge.model if named.found.arguments is None else named.found.arguments)
             predictions = compute_predictions(model, Split.VALIDATION, torch.arange(1), context)
-        except (Exception, SystemExit):  # the dry run or the run reports errors of the user's code
+        except Exception, SystemExit:  # the dry run or the run reports errors of the user's code
             continue
         by_width.setdefault(predictions["values" if "values" in predictions else "probabilities"].shape[1], named)
     if len(by_width) > 1:
@@ -116,7 +116,7 @@ def _check_distillation(context: Context) -> Iterator[Violation]:
         yield reject(keys, why, ("task",))
     try:
         is_empty = not context.samples(Split.TRAIN)
-    except (Exception, SystemExit):  # errors of the user's dataset are reported elsewhere
+    except Exception, SystemExit:  # errors of the user's dataset are reported elsewhere
         return
     if is_empty:
         why = f"is distill, which trains on the training split, but that is empty. {fix}, or provide training data."
@@ -140,7 +140,7 @@ def _check_source_data(context: Context, merge: Merge, sources: int) -> Iterator
             f"ID (one client per model). But {error.problem}. Fix the dataset, or change merge.method."
         )
         yield reject(("merge", "method"), why, ("task",))
-    except (Exception, SystemExit):  # errors of the user's dataset are reported elsewhere
+    except Exception, SystemExit:  # errors of the user's dataset are reported elsewhere
         return
 
 

@@ -50,7 +50,7 @@ def require_trials_model(found: FoundModel, context: Context) -> None:
         ours = _evaluate(found, count, context) if theirs else {}
     except WeightsMismatch:  # reported with the tensors' names
         return
-    except (Exception, SystemExit):  # the dry run reports errors of the user's code
+    except Exception, SystemExit:  # the dry run reports errors of the user's code
         count, ours = 0, {}
     if rivals and not any(isclose(ours[name], theirs[name], rel_tol=1e-4) for name in ours.keys() & theirs.keys()):
         entry, parameter = rivals[0]

@@ -7,7 +7,7 @@ import sysconfig
 import traceback
 from collections.abc import Iterator
 from functools import cache
-from inspect import CO_GENERATOR, CO_OPTIMIZED
+from inspect import CO_GENERATOR
 from itertools import takewhile
 from pathlib import Path
 from types import FrameType
@@ -113,10 +113,4 @@ def is_installed(file: str) -> bool:
 
 def read_locals(frame: FrameType) -> dict[str, Any]:
     """Return a copy of a frame's local variables."""
-    local = frame.f_locals
-    variables = dict(local)
-    # Before Python 3.13, a function's frame keeps this snapshot, which would keep a step's tensors alive.
-    is_snapshot = frame.f_code.co_flags & CO_OPTIMIZED and type(local) is dict and sys.gettrace() is None
-    if is_snapshot and sys.getrefcount(local) <= 3:  # otherwise the script has it too, from `locals()`
-        local.clear()
-    return variables
+    return dict(frame.f_locals)

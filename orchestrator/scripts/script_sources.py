@@ -27,7 +27,7 @@ def list_nodes(file: str) -> list[ast.AST]:
     try:
         with warnings.catch_warnings(action="ignore"):  # Python has given them already
             return list(ast.walk(ast.parse(text)))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return []
 
 

@@ -202,7 +202,7 @@ def check_search_models(task: Task, training: TrialSettings, space: Space) -> It
     searched = {str(path[-1]).split(".")[1] for path in keys if str(path[-1]).startswith("model.")}
     try:
         require_model_arguments(task, {*strip_freeze_patterns(training.model), *searched})
-    except (Exception, SystemExit):  # already reported
+    except Exception, SystemExit:  # already reported
         return
     categories = discretize(space, 2)
     checked: set[str] = set()

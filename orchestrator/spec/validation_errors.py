@@ -69,7 +69,7 @@ def format_value(value: object) -> str:
     """Format a value as one short line, with YAML's null, true and false."""
     try:
         text = repr(value)
-    except (RecursionError, ValueError):  # ValueError: an integer of more than 4,300 digits
+    except RecursionError, ValueError:  # ValueError: an integer of more than 4,300 digits
         return f"this {type(value).__name__}"
     text = {"None": "null", "True": "true", "False": "false"}.get(text, text)
     return text if len(text) <= 60 else f"{text[:57]}…"

@@ -42,7 +42,7 @@ def _compare(used: DatasetInput, task: Task) -> str:
     try:
         split = Split(used.dataset.name.rpartition(".")[2])
         before = msgspec.json.decode(used.dataset.profile or "", type=DataProfile)
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         return "cannot be compared, because Ripieno did not record them"
     if before.problem:
         return f"cannot be compared, because the run's record is: {before.describe()}"

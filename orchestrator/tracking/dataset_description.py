@@ -278,5 +278,5 @@ def _select_files(watched: WatchedFiles, suffixes: Collection[str] = DATA_SUFFIX
 def _load_records(folder: Path) -> list[DatasetRecord]:
     try:
         return msgspec.json.decode(read_file(folder / FILE), type=list[DatasetRecord])
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return []

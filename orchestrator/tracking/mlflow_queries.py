@@ -47,7 +47,7 @@ def fetch_model(uri: str, run_id: str, target: str) -> None:
         with tempfile.TemporaryDirectory(dir=Path(target).parent) as folder:
             try:
                 file = download_artifacts(artifact_uri=location, dst_path=folder)
-            except (MlflowException, OSError):
+            except MlflowException, OSError:
                 continue  # a model of another kind has no such file
             shutil.move(file, target)
             return

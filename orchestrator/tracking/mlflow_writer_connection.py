@@ -105,7 +105,7 @@ class WriterConnection:
         with suppress(ChildEnded):
             try:
                 self._process.wait(patience_s)
-            except (subprocess.TimeoutExpired, TimeoutError):
+            except subprocess.TimeoutExpired, TimeoutError:
                 self._process.kill()
                 self._process.wait(KILLED_S)
 
@@ -117,7 +117,7 @@ class WriterConnection:
                 self._socket.settimeout(max(0.0, deadline_s - time.monotonic()))
                 sent = self._socket.send(self._outbox)
                 del self._outbox[:sent]
-        except (BlockingIOError, TimeoutError):
+        except BlockingIOError, TimeoutError:
             pass
         except OSError:
             self._broken = True

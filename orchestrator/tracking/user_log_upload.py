@@ -140,7 +140,7 @@ class UserRecords:
         """Make a request. One that can never succeed must not hold up the later ones."""
         try:
             request()
-        except (FileNotFoundError, IsADirectoryError, NotADirectoryError, FileExistsError):
+        except FileNotFoundError, IsADirectoryError, NotADirectoryError, FileExistsError:
             self.rejected[description] = None
         except MlflowException as error:
             if error.error_code != "INVALID_PARAMETER_VALUE" or not self._run.is_active():

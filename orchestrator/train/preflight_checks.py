@@ -123,7 +123,7 @@ def _count_scheduler_steps(train: Train, schedule: Schedule, context: Context) -
     """Return the planned number of scheduler steps, which the quorum does not change."""
     try:
         samples = context.samples(Split.TRAIN)
-    except (Exception, SystemExit):  # reported elsewhere
+    except Exception, SystemExit:  # reported elsewhere
         return 0
     if not samples:
         return 0

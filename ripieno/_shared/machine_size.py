@@ -99,7 +99,7 @@ def _read_used_bytes(group: Path, usage_file: str, prefix: str, *, is_nested: bo
         if is_nested:  # Ray counts the cache of inodes, but the kernel frees it before it kills
             cache_bytes += int(counters.get("slab_reclaimable", 0))
         return max(0, int(_read(group / usage_file)) - cache_bytes)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return 0
 
 
@@ -120,5 +120,5 @@ def _list_groups(controller: str) -> set[Path]:
 def _read(file: Path) -> str:
     try:
         return os.fsdecode(file.read_bytes()).strip()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""

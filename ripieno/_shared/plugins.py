@@ -6,13 +6,11 @@ from collections.abc import Iterator, Mapping
 from functools import cache, cached_property
 from importlib.metadata import entry_points
 from pkgutil import resolve_name
-from typing import Any, Generic, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from ripieno._shared.warning_kinds import Warn
 
 KINDS = ("quorums", "searchers", "policies", "rules", "merge_methods", "codecs", "compression_methods")
-
-T = TypeVar("T")
 
 
 class Plugin(NamedTuple):
@@ -48,7 +46,7 @@ def plugins(kind: str) -> tuple[Plugin, ...]:
     return tuple(found)
 
 
-class Registry(Mapping[str, T], Generic[T]):
+class Registry[T](Mapping[str, T]):
     """Built-in components and plug-ins of one kind, by name. Built-ins take precedence.
 
     Plug-ins are imported on first access, so that they can import the module that defines the registry. They take

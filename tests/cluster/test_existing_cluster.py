@@ -50,7 +50,7 @@ SPEC = {
 }
 SCORE = """
 import json, mlflow, ray, ripieno, sys, task, torch, transformers
-assert ripieno.__file__.startswith(sys.prefix) and ray.__version__.startswith("2.53.")
+assert ripieno.__file__.startswith(sys.prefix) and ray.__version__.startswith("2.55.")
 (tokens,) = task.Reference().data(ripieno.Split.TEST).tensors
 tuned = mlflow.transformers.load_model("models:/reference@best", return_type="components")["model"]
 base = transformers.AutoModelForCausalLM.from_pretrained(task.BASE)

@@ -136,14 +136,14 @@ def _draw_override(random: Random) -> str:
     value = draw_invalid_value(random)
     try:
         return f"{keys}={value if random.random() < 0.5 else repr(value)}"[:100_000]
-    except (RecursionError, ValueError):
+    except RecursionError, ValueError:
         return f"{keys}={'[' * 900}{']' * 900}"
 
 
 def _mutate_text(random: Random, data: Data) -> str:
     try:
         text = yaml.safe_dump(data, allow_unicode=random.random() < 0.5, default_flow_style=random.random() < 0.2)
-    except (yaml.YAMLError, RecursionError, ValueError):
+    except yaml.YAMLError, RecursionError, ValueError:
         text = "task: x\n"
     for _ in range(random.choice((0, 1, 1, 2, 4))):
         at = random.randrange(len(text) + 1)

@@ -40,7 +40,7 @@ def find_crash(seed: int) -> str:
             _start(spec, Path(folder))
     except SpecInvalid as invalid:
         return _find_unreadable_message(invalid)
-    except (Exception, Hung):
+    except Exception, Hung:
         return traceback.format_exc()
     return ""
 

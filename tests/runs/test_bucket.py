@@ -72,7 +72,7 @@ def count_backups(s3, tmp_path):
     def count(run="job"):
         try:
             files = json.loads(s3.read(f"{tmp_path.name}/{run}/journal/manifest.json"))["files"]
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0
         return sum(name.startswith("segment") for name in files)
 

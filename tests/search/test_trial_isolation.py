@@ -89,6 +89,16 @@ def test_every_value_equals_that_of_a_fresh_process(run_trials, extra, trials):
     assert imports <= 1 + str(configs).count("_exit") if extra == "extra = int" else imports == trials
 
 
+@pytest.mark.parametrize("setup", ["", "import multiprocessing; multiprocessing.set_start_method('fork')"])
+def test_a_loaders_workers_read_a_dataset_that_cannot_be_pickled(run_trials, setup):
+    source = f"""{setup}
+from torch.utils.data import DataLoader
+def objective(config):
+    return float(sum(DataLoader(range(4), num_workers=1, collate_fn=lambda batch: 2 * batch[0])))
+"""
+    assert [result and result["loss"] for result in run_trials(source, [{}])] == [12]
+
+
 def test_bound_arguments_are_not_shared(run_trials):
     def fit(config, model):
         model["weight"] /= 2

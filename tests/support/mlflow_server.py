@@ -109,7 +109,7 @@ class MlflowServer:
         try:
             with urlopen(f"{self.uri}/health", timeout=5) as answer:
                 return bool(answer.status == 200)
-        except (URLError, OSError):
+        except URLError, OSError:
             return False
 
 

@@ -137,7 +137,7 @@ def _wait_for_answer(url: str, head: subprocess.Popen[bytes]) -> None:
         try:
             urllib.request.urlopen(url, timeout=2).close()
             return
-        except (urllib.error.URLError, OSError):
+        except urllib.error.URLError, OSError:
             if head.poll() is not None:
                 raise HeadEnded from None
             assert time.monotonic() < last_s, "the head did not come up"

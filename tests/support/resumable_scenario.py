@@ -321,7 +321,7 @@ def run_to_end(
             return kills, hash_weights(engine.core, engine.values)
         except RunFailed:
             return kills, ""
-        except (Killed, OSError):  # OSError is a full disk, which has space again on resume
+        except Killed, OSError:  # OSError is a full disk, which has space again on resume
             kills += 1
         finally:
             if engine is not None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from mlflow import MlflowClient
 from mlflow.entities import Run
@@ -23,7 +23,6 @@ from ripieno.orchestrator.tracking.metrics_from_events import EntrySampler, Poin
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM
 from ripieno.orchestrator.train.strategy import SyncTraining, SyncTrainingSettings
 
-T = TypeVar("T")
 History: TypeAlias = list[tuple[EventBatch, Actions]]
 STARTED_MS = 1_700_000_000_000
 SPEC: Json = {
@@ -135,7 +134,7 @@ def only_run(client: MlflowClient, experiment: str) -> Run:
     return run
 
 
-def until(condition: Callable[[], T], timeout_s: float) -> T:
+def until[T](condition: Callable[[], T], timeout_s: float) -> T:
     """Poll until the condition is true, and return its value."""
     deadline_s = time.monotonic() + timeout_s
     while not (given := condition()):

@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import torch
@@ -40,8 +40,6 @@ from ripieno.trainers.training.worker_context import Context
 
 PASSES, SAMPLES = 4, 2
 
-
-T = TypeVar("T")
 
 LARGE_MODEL_PARAMETERS = 5_000_000
 """Parameter count above which a pass takes seconds."""
@@ -233,7 +231,7 @@ class _DryRun:
                 self.findings.append(Finding(topic, error.problem, error.raised, optimizer))
 
 
-def _try_in_order(attempts: Sequence[Tensor], attempt: Callable[[Tensor], T]) -> T:
+def _try_in_order[T](attempts: Sequence[Tensor], attempt: Callable[[Tensor], T]) -> T:
     """Return the result of the first attempt that succeeds, or raise the last attempt's error."""
     for indices in attempts[:-1]:
         try:

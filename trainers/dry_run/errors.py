@@ -48,7 +48,7 @@ def report_user_errors(call: str, given: str = "") -> Iterator[None]:
     """
     try:
         yield
-    except (CheckFailed, FreezePatternUnmatched):
+    except CheckFailed, FreezePatternUnmatched:
         raise
     except TrainersError as error:
         raise CheckFailed(f"{call}: {str(error).rstrip('.')}") from error

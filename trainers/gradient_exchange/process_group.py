@@ -344,7 +344,7 @@ def _as_bytes(tensor: Tensor) -> Tensor:
 def _network_errors() -> Iterator[None]:
     try:
         yield
-    except (torch.OutOfMemoryError, torch.AcceleratorError):
+    except torch.OutOfMemoryError, torch.AcceleratorError:
         raise
     except RuntimeError as error:
         # NCCL's own message, which names the cause, is on the last lines before the C++ stack trace.

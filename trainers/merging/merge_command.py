@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias
 
 from ripieno._shared.atomic_folder_write import UNFINISHED
 from ripieno.trainers.errors import TrainersError
@@ -46,8 +46,6 @@ BAD_PATH_ERRORS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.
 
 Writer: TypeAlias = Callable[[Source, Source, Path, Options], None]
 """A function that writes a model's difference from its base into a folder."""
-
-T = TypeVar("T")
 
 
 class Request(NamedTuple):
@@ -264,7 +262,7 @@ def _parse_options(given: Sequence[str]) -> Mapping[str, Any]:
     return options
 
 
-def _collect_error(errors: list[TrainersError], expected: type[TrainersError], make: Callable[[], T]) -> T | None:
+def _collect_error[T](errors: list[TrainersError], expected: type[TrainersError], make: Callable[[], T]) -> T | None:
     """Return `make()`, or append its error to `errors` and return None."""
     try:
         return make()

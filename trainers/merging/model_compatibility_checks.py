@@ -270,7 +270,7 @@ def _read_tokens(model: Source) -> Mapping[int, str]:
             return dict(_invert(json.loads(file.read_bytes())))
         if (file := folder / "vocab.txt").is_file():
             return dict(enumerate(file.read_text(encoding="utf-8").splitlines()))
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         return {}
     return {}
 

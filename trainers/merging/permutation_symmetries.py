@@ -179,7 +179,7 @@ def _trace_embedding(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Ax
 
 def _trace_reduction(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
     """Trace a sum or mean over some or all axes."""
-    tensor, dims, keepdim = (*args, None, None)[:3]
+    tensor, (dims, keepdim) = args[0], (*args[1:], None, None)[:2]
     dims = range(tensor.dim()) if dims is None or dims == [] else [dims] if isinstance(dims, int) else dims
     reduced = {dim % tensor.dim() for dim in dims} if tensor.dim() else set()
     axes = [() if dim in reduced else axis for dim, axis in enumerate(tracer.axes(tensor))]
@@ -196,7 +196,7 @@ def _trace_pooling(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes
 
 def _trace_split(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes | None:
     """Trace a split into equal pieces. The axis becomes pieces times elements per piece."""
-    tensor, _, dim = (*args, 0)[:3]
+    tensor, dim = args[0], (*args, 0)[2]
     if len({piece.shape for piece in output}) > 1:
         return None
     axes, within = list(tracer.axes(tensor)), tracer.factors.create_axis(output[0].shape[dim])

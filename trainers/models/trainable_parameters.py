@@ -158,5 +158,5 @@ def is_sole_user(parameter: nn.Parameter) -> bool:
     storage = parameter.untyped_storage()
     try:
         return bool(torch._C._storage_Use_Count(storage._cdata) <= 2)  # 2 = the parameter and `storage`
-    except (AttributeError, TypeError):  # private API; callers then leave the parameter where it is
+    except AttributeError, TypeError:  # private API; callers then leave the parameter where it is
         return False

@@ -170,7 +170,7 @@ def _find_mismatch(
             model = build_model(context.task, strip_freeze_patterns(request.model))
         load_tensors(model, stored, parse_description(metadata).base, Path("the model file"))
         compare_outputs(model, call, recorded)
-    except (MemoryError, torch.OutOfMemoryError):  # no fault of the file; the export compares again
+    except MemoryError, torch.OutOfMemoryError:  # no fault of the file; the export compares again
         return ""
     except OutputsDiffer as error:
         return str(error)

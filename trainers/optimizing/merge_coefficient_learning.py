@@ -17,7 +17,6 @@ from torch import Tensor, nn
 from ripieno.trainers.optimizing.optimizer_construction import make_optimizer, step_once
 
 Batch_contra = TypeVar("Batch_contra", contravariant=True)
-Batch = TypeVar("Batch")
 
 
 class Combination(Protocol):
@@ -89,7 +88,7 @@ class LearnedCoefficients:
     steps: int
 
 
-def learn_coefficients(
+def learn_coefficients[Batch](
     combination: Combination, objective: Objective[Batch], batches: Iterable[Batch], settings: CoefficientSettings
 ) -> LearnedCoefficients:
     """Take one projected AdamW step on the coefficients per batch. `batches` covers all epochs.
@@ -116,7 +115,7 @@ def learn_coefficients(
     return LearnedCoefficients(kept, before, after, kept is not first, steps)
 
 
-def iter_coefficients(
+def iter_coefficients[Batch](
     combination: Combination, objective: Objective[Batch], batches: Iterable[Batch], settings: CoefficientSettings
 ) -> Iterator[Tensor | None]:
     """Yield the coefficients after each projected AdamW step. A non-finite loss or gradient yields None, and ends."""
@@ -137,7 +136,7 @@ def iter_coefficients(
         yield parameter.detach().clone()
 
 
-def _select_better(
+def _select_better[Batch](
     combination: Combination, objective: Objective[Batch], scalars: Tensor, kept: Tensor, after: float
 ) -> tuple[Tensor, float]:
     score = objective.score(combination.combine(scalars))

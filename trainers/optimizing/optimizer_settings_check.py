@@ -100,7 +100,7 @@ def _reject_dropped_options(settings: Mapping[str, Any]) -> None:
     name, kind = settings[NAME], resolve_class(settings[NAME])
     try:
         constructor = inspect.getsource(kind.__init__)
-    except (OSError, TypeError):
+    except OSError, TypeError:
         return
     signature = get_signature(kind)
     named = {option for option, found in signature.items() if found.kind is not found.VAR_KEYWORD}

@@ -109,7 +109,7 @@ def _to_lists(value: Any) -> Any:
 def _encode(kind: type, option: str, value: Any) -> Any:
     try:
         return json.loads(json.dumps(_to_lists(value), allow_nan=False))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         problem = f"{kind.__name__} has {option}={value!r}, which a spec cannot store"
         raise OptimizerInvalid(CONFIGURED, problem) from None
 

@@ -51,7 +51,7 @@ def has_hook_signature(method: Callable[..., Any], name: str, behavior: int) -> 
     try:
         signature = inspect.signature(method)
         bound = signature.bind(*names).arguments
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     renamed = [signature.parameters[key] for key, value in bound.items() if key.strip("_") not in (value, "args", "")]
     if behaviors.calls_hooks_by_position(behavior):

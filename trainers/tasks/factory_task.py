@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import pickle
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from pathlib import Path
@@ -14,6 +13,7 @@ from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 from torch.utils.data import Dataset, TensorDataset
 
+from ripieno._shared.pickled_code import load_pickle
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.metrics import MetricValue, compute_accuracy, compute_cross_entropy
 from ripieno.trainers.tasks.model_outputs import get_class_scores
@@ -55,7 +55,7 @@ class FactoryTask(Task):
     def data(self, split: Split) -> Dataset[Any]:
         if split not in self.splits:
             return TensorDataset(torch.empty(0))
-        dataset: Dataset[Any] = pickle.loads((self.data_folder / f"{split}.pkl").read_bytes())
+        dataset: Dataset[Any] = load_pickle((self.data_folder / f"{split}.pkl").read_bytes())
         return dataset
 
     def collate(self, samples: list[Any]) -> Any:

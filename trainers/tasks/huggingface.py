@@ -475,7 +475,7 @@ class HuggingFaceTask(Task):
         """The checkpoint's configuration, or None if it has only a tokenizer or needs custom code."""
         try:
             return import_module("transformers").AutoConfig.from_pretrained(self.checkpoint, trust_remote_code=False)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     @cached_property

@@ -125,7 +125,7 @@ class MetricState:
             extra = task.summary(given)
         except OverflowError:
             return undefined
-        except (ValueError, ArithmeticError, RuntimeError):
+        except ValueError, ArithmeticError, RuntimeError:
             if all(bool(torch.as_tensor(metric).isfinite().all()) for metric in given.values()):
                 raise
             return undefined
@@ -194,7 +194,7 @@ def _to_number(where: str, name: str, metric: Any) -> float:
     try:
         if not isinstance(metric, str | bytes):
             return float(metric)
-    except (TypeError, ValueError, RuntimeError, OverflowError):
+    except TypeError, ValueError, RuntimeError, OverflowError:
         pass
     raise MetricsInvalid(where, f"{_format_value(metric)} as {name!r}, which is not a number")
 

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import cache
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 import torch
 from torch import Tensor
-
-K = TypeVar("K")
 
 Scalar: TypeAlias = float | Tensor
 """A number, or a tensor of one element that has not been read from its device yet."""
 
 
-def read_scalars(scalars: Mapping[K, Scalar]) -> dict[K, float]:
+def read_scalars[K](scalars: Mapping[K, Scalar]) -> dict[K, float]:
     """Return the scalars as floats, with one wait if any of them is on an accelerator."""
     unread = {
         key: value.detach().reshape(()).double()
@@ -26,7 +24,7 @@ def read_scalars(scalars: Mapping[K, Scalar]) -> dict[K, float]:
     return {key: read[key] if key in read else float(value) for key, value in scalars.items()}
 
 
-def copy_to_host(tensors: Mapping[K, Tensor]) -> dict[K, Tensor]:
+def copy_to_host[K](tensors: Mapping[K, Tensor]) -> dict[K, Tensor]:
     """Return the tensors on the CPU, with one wait. Those that are on the CPU already are not copied."""
     copies = {
         key: _allocate_on_host(tensor.shape, tensor.dtype) for key, tensor in tensors.items() if not tensor.is_cpu

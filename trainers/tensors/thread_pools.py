@@ -9,7 +9,6 @@ from contextlib import contextmanager
 from functools import cache, partial
 from itertools import pairwise
 from threading import local
-from typing import TypeVar
 
 import torch
 
@@ -18,8 +17,6 @@ from ripieno._shared.machine_size import measure_machine
 MIN_ELEMENTS_PER_THREAD = 1 << 18
 """Minimum number of elements per thread: about a quarter of a millisecond of work."""
 
-T = TypeVar("T")
-R = TypeVar("R")
 _limit: int | None = None
 _thread = local()
 
@@ -36,7 +33,7 @@ def count_useful_threads(count: int) -> int:
     return min(_count_cores(), parts) if parts > 1 else 1
 
 
-def run_concurrently(calls: Sequence[Callable[[], T]]) -> list[T]:
+def run_concurrently[T](calls: Sequence[Callable[[], T]]) -> list[T]:
     """Run the calls in parallel and return their results in order. Errors are raised after all have finished."""
     if len(calls) <= 1:
         return [call() for call in calls]
@@ -48,7 +45,7 @@ def run_concurrently(calls: Sequence[Callable[[], T]]) -> list[T]:
     return [first, *(future.result() for future in futures)]
 
 
-def map_ranges(count: int, chunk: int, function: Callable[[int, int], T]) -> list[T]:
+def map_ranges[T](count: int, chunk: int, function: Callable[[int, int], T]) -> list[T]:
     """Call `function(start, end)` in parallel on ranges that cover 0 … count, and return the results in order.
 
     There is one range per usable core, each of at least `MIN_ELEMENTS_PER_THREAD` elements. Ranges start at multiples
@@ -78,7 +75,7 @@ def open_single_threaded_pool(count: int) -> Iterator[ThreadPoolExecutor]:
         torch.set_num_threads(before)
 
 
-def map_with_prefetch(
+def map_with_prefetch[T, R](
     pool: ThreadPoolExecutor, function: Callable[[T], R], sizes: Mapping[T, int], budget: int
 ) -> Iterator[R]:
     """Yield `function(key)` for each key in order, prefetching within a size budget.

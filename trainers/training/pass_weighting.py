@@ -88,7 +88,7 @@ class DividedWork:
         Cost: At the first call, about 40 passes.
         """
         division, dependence = self.context.division, find_batch_dependence(self.module)
-        key = self.name, self.kind, self.split, type(self.module), self.module.training, dependence
+        key: tuple[object, ...] = self.name, self.kind, self.split, type(self.module), self.module.training, dependence
         if (chosen := division.verdicts.get(key)) is None:
             with seed_rngs(0, self.context.device), mute_logging():
                 comparisons = self._compare_batches(indices, dependence if self.kind == TRAINING else "")

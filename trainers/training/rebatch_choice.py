@@ -71,7 +71,7 @@ def _choose_collation(context: Context, options: RebatchOptions, costs: Tensor |
             raise _Obstacle("Task.sample_costs returns None")
         cutter = BatchCutter(costs, _probe_collation(context, costs, torch.cat(blocks)))
         _check_loss(context, options, _choose_triples(cutter, _list_passes(plain)))
-    except (MemoryError, OSError, torch.OutOfMemoryError, torch.AcceleratorError):
+    except MemoryError, OSError, torch.OutOfMemoryError, torch.AcceleratorError:
         raise  # a fault of this machine must not change the batches
     except Exception as error:  # if the plain batches cause it too, the first step raises it
         why = error if isinstance(error, _Obstacle) else f"its check raised {type(error).__name__}: {error}"

@@ -78,7 +78,7 @@ class StackedPasses:
         try:
             means, weights = compute_losses([*parameters, *statistics], batches, samples)
             gradients = torch.autograd.grad(means.sum(), list(parameters), allow_unused=True)
-        except (MemoryError, torch.OutOfMemoryError):
+        except MemoryError, torch.OutOfMemoryError:
             raise
         except Exception as error:  # anything that torch or the user's code raises about batched tensors
             raise NotVectorizable(f"{type(error).__name__}: {error}".partition("\n")[0]) from error

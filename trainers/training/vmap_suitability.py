@@ -44,6 +44,6 @@ def gains_from_vmap(context: Context, arguments: Mapping[str, Any], batch_size: 
             stack_batches(context, Split.TRAIN, samples.split(1))  # fails if the samples differ in shape
             with forbid_assignments(context.task, model.module):
                 check_vmap(context, model, Split.TRAIN, samples)
-    except (Exception, ClientNeeded):  # the user's code may raise anything
+    except Exception, ClientNeeded:  # the user's code may raise anything
         return False
     return True

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from itertools import islice
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 import torch
@@ -66,7 +66,6 @@ from ripieno.trainers.weights.model_file import require_loadable
 if TYPE_CHECKING:
     from ripieno.trainers.distributed.rank_collectives import Ranks
 
-T = TypeVar("T")
 
 EVALUATION_BATCH = 250
 """Default evaluation batch size."""
@@ -89,7 +88,7 @@ def allocate_private(like: Tensors) -> Tensors:
     return {name: torch.empty(tensor.shape, dtype=tensor.dtype) for name, tensor in like.items()}
 
 
-class SingleItemCache(Generic[T]):
+class SingleItemCache[T]:
     """A cache of one item, which bounds memory when a search builds many models."""
 
     def __init__(self) -> None:

@@ -125,7 +125,7 @@ def read_json_object(file: Path) -> dict[str, Any]:
     """Return the contents of a configuration file, or {} if there is no valid one."""
     try:
         return msgspec.convert(json.loads(file.read_bytes()), dict[str, Any])
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return {}
 
 

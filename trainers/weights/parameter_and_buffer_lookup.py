@@ -64,7 +64,8 @@ class ScriptModuleTable(MutableMapping[str, Any]):
         del self._table[key]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._table.keys())
+        names: Iterator[str] = iter(self._table.keys())
+        return names
 
     def __len__(self) -> int:
         return len(self._table)

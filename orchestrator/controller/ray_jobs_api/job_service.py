@@ -39,7 +39,7 @@ class RayJobService(SubmissionService):
         """Return the caller with this HTTP header. The state folder's token stands for the controller's account."""
         try:
             account = getuser()
-        except (KeyError, OSError):  # a container's user may have no name
+        except KeyError, OSError:  # a container's user may have no name
             account = "operator"
         return self.authenticate({PROTOCOL_KEY: PROTOCOL, "authorization": authorization, USER: quote(account)})
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import ssl
 from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
+from tempfile import TemporaryFile
 
 import psutil
 
@@ -43,7 +43,7 @@ def make_tls_context(identity: Identity) -> ssl.SSLContext:
 def _issue_context(identity: Identity, hosts: Sequence[str]) -> ssl.SSLContext:
     issued = issue_pinned_server(identity.certificate, identity.key, SERVER_NAME, hosts)
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    with os.fdopen(os.memfd_create("key"), "wb") as file:  # `ssl` reads keys only from files
+    with TemporaryFile() as file:  # `ssl` reads keys only from files
         file.write(issued.key_pem + issued.certificate_pem)
         file.flush()
         context.load_cert_chain(Path(f"/proc/self/fd/{file.fileno()}"))

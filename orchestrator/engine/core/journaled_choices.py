@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import ContextVar
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from ripieno.orchestrator.engine.core.messages import Json
 
-T = TypeVar("T")
 Sample: TypeAlias = Callable[[], dict[str, Json]]
 
 CONFIG, POLICY, QUORUM, NUMBER = "config", "policy", "quorum", "number"
@@ -38,7 +37,7 @@ class Background:
     def begin_batch(self) -> None:
         return
 
-    def submit(self, lane: str, compute: Callable[[], T], *, in_place: bool = False) -> Future[T]:
+    def submit[T](self, lane: str, compute: Callable[[], T], *, in_place: bool = False) -> Future[T]:
         """Start a job, in the calling thread if `in_place`. Unless it is done on return, an event batch follows it.
 
         Whether it is done depends on the clock, so only code that computes a journaled choice may ask.
@@ -106,7 +105,7 @@ class Choices:
         self._must_wait = False
         return None if self.is_pending else config
 
-    def take(self, kind: str, compute: Callable[[], T]) -> T:
+    def take[T](self, kind: str, compute: Callable[[], T]) -> T:
         value: T | None = next(self._journaled[kind], None) if kind in self._journaled else None
         value = compute() if value is None else value
         self.made.setdefault(kind, []).append(value)
@@ -116,7 +115,7 @@ class Choices:
 active_choices: ContextVar[Choices | None] = ContextVar("choices", default=None)
 
 
-def recall(kind: str, compute: Callable[[], T]) -> T:
+def recall[T](kind: str, compute: Callable[[], T]) -> T:
     """Return the next journaled choice of this kind, or else compute it for the journal.
 
     The value must be JSON other than null, and stay unchanged. `compute` must not change the strategy's state, and must

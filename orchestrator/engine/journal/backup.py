@@ -53,7 +53,7 @@ def read_backup_record(files: RunFolder) -> BackupRecord:
     """Return a run's record. A run without one has not uploaded its outputs."""
     try:
         return msgspec.json.decode(files.backup.read_bytes(), type=BackupRecord)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return BackupRecord(complete=False)
 
 

@@ -41,7 +41,7 @@ def read_lock_holder(folder: Path) -> LockHolder:
     try:
         pid, host = read_file(folder / "lock").decode().splitlines()[-1].split()
         return LockHolder(int(pid), host)
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return LockHolder(0, "an unknown host")
 
 

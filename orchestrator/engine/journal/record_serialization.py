@@ -5,7 +5,7 @@ preserves values and types: floats bit for bit (including NaN, infinities and -0
 keeps its type. Sequences inside Json come back as lists.
 """
 
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -13,7 +13,6 @@ from ripieno.orchestrator.engine.core.messages import Event, EventBatch, Failure
 from ripieno.orchestrator.engine.journal.records import Ended, Kept, Record, Resumed, Snapshot, Started
 
 _Number: TypeAlias = bool | int | float
-_Member = TypeVar("_Member")
 
 # Indexed by tag. Tags are part of the format, so append new kinds. Result is listed field by field: decoding it as the
 # NamedTuple would turn an int metric into a float and change a decision's `why` on replay.
@@ -116,7 +115,7 @@ def _decode_event(tag: int, body: msgspec.Raw) -> Event:
     return kind(*decoder.decode(body))
 
 
-def _get_by_tag(members: tuple[_Member, ...], tag: int) -> _Member:
+def _get_by_tag[Member](members: tuple[Member, ...], tag: int) -> Member:
     if not 0 <= tag < len(members):
         raise msgspec.ValidationError(f"tag {tag} is outside the range 0 to {len(members) - 1}")
     return members[tag]

@@ -10,7 +10,7 @@ from contextlib import suppress
 from hashlib import sha256
 from itertools import chain
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -27,8 +27,6 @@ _FORMAT = 3
 _SNAPSHOT = re.compile(r"snapshot-(\d{9,})\.json")
 _FILES_KEPT = 3  # the newest may not be journaled yet, which leaves two that are
 
-State = TypeVar("State")
-
 
 def to_json(state: object) -> Json:
     """Serialize a state: a struct or a nested tuple of structs."""
@@ -36,7 +34,7 @@ def to_json(state: object) -> Json:
     return saved
 
 
-def from_json(saved: Any, template: State) -> State:
+def from_json[State](saved: Any, template: State) -> State:
     """Deserialize a state. `template` is any state of the same types, such as that of a new strategy."""
     if isinstance(template, tuple):
         parts: Any = tuple(from_json(part, part_template) for part, part_template in zip(saved, template, strict=True))

@@ -10,7 +10,7 @@ from base64 import b64decode, b64encode
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Any, TypeVar, get_args, get_origin
+from typing import Any, get_args, get_origin
 
 import msgspec
 
@@ -19,8 +19,6 @@ FORMAT = 2
 
 READABLE_FORMATS = (FORMAT, 1)
 
-T = TypeVar("T")
-
 
 def encode_statistics(observers: Iterable[object]) -> dict[str, str]:
     """Serialize dataclasses of different types."""
@@ -28,7 +26,7 @@ def encode_statistics(observers: Iterable[object]) -> dict[str, str]:
     return {f"{type(item).__name__}.{FORMAT}": b64encode(zlib.compress(encode(item), 1)).decode() for item in observers}
 
 
-def decode_statistics(stored: Mapping[str, str], kind: type[T]) -> T:
+def decode_statistics[T](stored: Mapping[str, str], kind: type[T]) -> T:
     """Return the stored object of a type. Raises KeyError if there is none that this version can read."""
     for number in READABLE_FORMATS:
         with suppress(KeyError, msgspec.DecodeError):

@@ -304,7 +304,7 @@ class Space:
             return False
         try:
             active = {parameter.name: parameter.domain for parameter in self.active(config)}
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return False
         return (
             active.keys() == config.keys()

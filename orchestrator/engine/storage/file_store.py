@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pyarrow import fs
 
@@ -31,8 +31,6 @@ STOPPED_S = 20.0
 """The same for a run that was asked to stop."""
 
 _OUTAGE = re.compile(r"NETWORK_CONNECTION|UNAVAILABLE|INTERNAL_FAILURE|SLOW_DOWN|TIMEOUT|HTTP status 5")
-
-T = TypeVar("T")
 
 
 class Storage:
@@ -195,7 +193,7 @@ class Storage:
             self._remove_parts(name)
 
 
-def retry_storage(uri: str, action: Callable[[], T], wait_s: float = 0.0, stopped: Callable[[], bool] = bool) -> T:
+def retry_storage[T](uri: str, action: Callable[[], T], wait_s: float = 0.0, stopped: Callable[[], bool] = bool) -> T:
     """Call `action` until it raises no OSError. Raises StorageUnavailable after `wait_s`, or once `stopped`.
 
     The engine of a submitted run always waits out an outage, which would otherwise fail one queued run after another.

@@ -71,6 +71,6 @@ def _run_git(folder: Path, *arguments: str, text: str = "", timeout_s: float | N
     command = ["git", "-C", str(folder), *arguments]
     try:
         ended = subprocess.run(command, input=os.fsencode(text), capture_output=True, timeout=timeout_s, check=False)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     return os.fsdecode(ended.stdout) if ended.returncode in (0, 1) else None

@@ -83,7 +83,7 @@ def load_index(file: Path) -> dict[str, RunFacts]:
     """Return the stored facts by run, or none if the file is missing, damaged or out of date."""
     try:
         index = msgspec.json.decode(file.read_bytes(), type=_Index)
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         return {}
     return index.runs if index.key == _make_key(file) else {}
 

@@ -76,7 +76,7 @@ def _has_verb(verb: str, folder: Path) -> bool:
     try:
         spec = json.loads(RunFolder(folder).spec.read_bytes())
         return bool(spec.get(verb)) and not spec.get("then")
-    except (OSError, ValueError, AttributeError):
+    except OSError, ValueError, AttributeError:
         return False
 
 
@@ -147,7 +147,7 @@ def list_state_folders() -> Sequence[Path]:
     """Return the recent state folders that still exist, newest first."""
     try:
         lines = _get_list_path().read_text(encoding="utf-8").splitlines()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ()
     return [Path(line) for line in lines if Path(line).is_dir()]
 

@@ -58,7 +58,7 @@ def read_index(files: Any, path: str) -> PartIndex | None:
     try:
         with files.open_input_file(f"{path}{FOLDER_SUFFIX}/{INDEX}") as file:
             return msgspec.json.decode(file.read(), type=PartIndex)
-    except (FileNotFoundError, msgspec.DecodeError):
+    except FileNotFoundError, msgspec.DecodeError:
         return None
 
 

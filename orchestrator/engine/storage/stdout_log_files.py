@@ -72,7 +72,7 @@ class OutputReader:
                 if data := file.read(max_bytes):
                     self._offset += len(data)
                     return data
-        except (KeyError, FileNotFoundError):
+        except KeyError, FileNotFoundError:
             pass
         following = next((part for part in files if part > self._part), None)
         if following is None:

@@ -74,7 +74,7 @@ def read_trial_log(file: Path) -> TrialUpdate | None:
     decode = msgspec.msgpack.Decoder(TrialUpdate).decode
     try:
         whole, *later = map(decode, _split_records(read_file(file)))
-    except (FileNotFoundError, ValueError, msgspec.DecodeError):
+    except FileNotFoundError, ValueError, msgspec.DecodeError:
         return None
     for update in later:
         whole.rows |= update.rows

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import zlib
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -22,7 +22,6 @@ LABEL = "label"
 """Beside the last three tags, the key of the value's nearest JSON."""
 
 Encoded: TypeAlias = Any
-T = TypeVar("T")
 
 
 class CheckpointRecord(msgspec.Struct, omit_defaults=True):
@@ -82,7 +81,7 @@ def is_record(text: str) -> bool:
     return text.startswith("[")
 
 
-def load_record(text: str | bytes, kind: type[T]) -> T:
+def load_record[T](text: str | bytes, kind: type[T]) -> T:
     """Decode the result of `dump_record`. Raises BadInput if a newer release wrote it."""
     version, content = json.loads(text)
     require_format(version)

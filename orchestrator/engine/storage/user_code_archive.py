@@ -181,6 +181,6 @@ def _is_access_file(file: Path) -> bool:
         if not file.is_file() or file.stat().st_size > MAX_ACCESS_BYTES:
             return False
         content = json.loads(file.read_bytes())
-    except (FileNotFoundError, ValueError, RecursionError):
+    except FileNotFoundError, ValueError, RecursionError:
         return False
     return isinstance(content, dict) and content.keys() >= ACCESS_KEYS

@@ -100,7 +100,7 @@ def look_up(spec: Any, keys: Keys) -> Any:
     try:
         for key in keys:
             spec = spec[key]
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return None
     return spec
 
@@ -121,7 +121,7 @@ def load_withheld(files: RunFolder) -> dict[Keys, str | None]:
     """Return the values that a run's spec and journal lack. Raises JournalDamaged."""
     try:
         values = {tuple(keys): value for keys, value in json.loads(read_file(files.withheld))}
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return {}
     except PermissionError:
         if is_confined():  # it only uses that run

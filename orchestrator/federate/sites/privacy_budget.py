@@ -87,7 +87,7 @@ class PrivacyBudget:
                 f"Restore {self._file}, or give its folder as --state. If these records have never been trained on, "
                 "join once with --new-budget",
             ) from None
-        except (msgspec.MsgspecError, UnicodeError):
+        except msgspec.MsgspecError, UnicodeError:
             stored = None
         if stored is None or stored.checksum != _compute_checksum(stored.events):
             raise Refusal(

@@ -75,7 +75,7 @@ def check_compress(spec: Spec, context: Context | None) -> Iterator[Violation]:
             shapes = select_parameters(context.model(compress.model).module, compress.layers, compress.skip)
         except CompressionInvalid as error:
             yield Violation((SKIP if "compress.skip" in str(error) else LAYERS,), f"compress: {error}.")
-        except (Exception, SystemExit):  # the dry run reports a model that cannot be built
+        except Exception, SystemExit:  # the dry run reports a model that cannot be built
             pass
     if compress.count_candidates() <= MAX_CANDIDATES:
         problems = (

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 
 from ripieno.orchestrator.runs.client.grpc_connection import Connection
 from ripieno.protos import controller_pb2 as pb
-
-Record = TypeVar("Record", bound=msgspec.Struct)
 
 
 class Usage(msgspec.Struct, frozen=True):
@@ -257,7 +255,7 @@ def _convert_node(node: pb.Node) -> Node:
     )
 
 
-def _convert(messages: Sequence[Any], kind: type[Record]) -> list[Record]:
+def _convert[Record: msgspec.Struct](messages: Sequence[Any], kind: type[Record]) -> list[Record]:
     """Copy protobuf messages into records with the same fields."""
     rows = ([getattr(message, name) for name in kind.__struct_fields__] for message in messages)
     return [kind(*(value if isinstance(value, str | int | float) else [*value] for value in row)) for row in rows]

@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from threading import Event, Lock, Thread
-from typing import TypeVar
 
 from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.gpu_visibility import read_visible_gpus
@@ -33,12 +32,11 @@ END_PATIENCE_S = 30.0
 
 SCRIPT_STOPPED = "its script was stopped; the run continues if that script starts again"
 
-T = TypeVar("T")
 
 active_link: ContextVar[ControllerLink | None] = ContextVar("active_link", default=None)
 
 
-def call_patiently(call: Callable[[], T], patience_s: float) -> T:
+def call_patiently[T](call: Callable[[], T], patience_s: float) -> T:
     """Repeat a call while the controller is away. Raises ControllerUnreachable after `patience_s`."""
     until_s = time.monotonic() + patience_s
     has_warned = False
@@ -98,7 +96,7 @@ class ControllerLink:
             stack.callback(self._closed.set)
             try:
                 yield
-            except (KeyboardInterrupt, SystemExit):
+            except KeyboardInterrupt, SystemExit:
                 self.failure = SCRIPT_STOPPED
                 raise
             except BaseException as error:

@@ -110,7 +110,7 @@ class Access(msgspec.Struct, frozen=True):
             return "has a damaged token"
         try:
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=self.certificate)
-        except (ssl.SSLError, TypeError, ValueError):
+        except ssl.SSLError, TypeError, ValueError:
             return "has a damaged certificate"
         return ""
 

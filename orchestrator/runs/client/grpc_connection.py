@@ -127,5 +127,5 @@ def _get_user_name() -> str:
     """Return the user name, or the uid in a container where it has no name."""
     try:
         return getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         return str(os.getuid())

@@ -27,5 +27,5 @@ def find_left_out(error: str, folder: Path) -> list[str]:
 def _exists(path: Path) -> bool:
     try:
         return path.exists()
-    except (OSError, ValueError):  # the error may quote any text
+    except OSError, ValueError:  # the error may quote any text
         return False

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -12,8 +12,6 @@ from ripieno.orchestrator.runs.client.run_status import Status
 from ripieno.orchestrator.runs.terminal import Frame
 from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.protos import controller_pb2 as pb
-
-T = TypeVar("T")
 
 
 class SubmittedRun(msgspec.Struct, frozen=True, kw_only=True):
@@ -150,7 +148,7 @@ def parse_run_info(run: pb.RunInfo) -> SubmittedRun:
     )
 
 
-def _decode_optional(data: bytes, kind: type[T]) -> T | None:
+def _decode_optional[T](data: bytes, kind: type[T]) -> T | None:
     """Decode MessagePack, or return None for empty data."""
     try:
         return msgspec.msgpack.decode(data, type=kind, dec_hook=lambda path, text: path(text)) if data else None

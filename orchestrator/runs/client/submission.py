@@ -12,7 +12,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias
 
 from ripieno.orchestrator.engine.storage.git_status import get_git_commit, mark_dirty
 from ripieno.orchestrator.engine.storage.run_folder import RUN_NAME_PATTERN
@@ -38,7 +38,6 @@ from ripieno.orchestrator.supported_platforms import is_linux
 from ripieno.protos import controller_pb2 as pb
 
 SpecInput: TypeAlias = Mapping[str, Any] | Path | str
-T = TypeVar("T")
 
 
 class PackageOutsideUpload(BadInput):
@@ -200,7 +199,7 @@ def prepare_submission(draft: Draft, *, upload: bool) -> tuple[pb.SubmitRequest,
     return request, package
 
 
-def _validate_each(validate: Callable[[T], Draft], items: Iterable[T]) -> list[Draft]:
+def _validate_each[T](validate: Callable[[T], Draft], items: Iterable[T]) -> list[Draft]:
     drafts = []
     problems: list[Problem] = []
     for item in items:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from ripieno._shared.pickled_code import load_pickle
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.search.trials.objective_pickling import dump_bytes
 from ripieno.orchestrator.search.tune.result_unpickling import load_with_stand_ins
@@ -29,7 +29,7 @@ def replace_trainable(trainable: Any, stored: bytes) -> bytes:
     """Return a pickled objective with another trainable, if one is given."""
     if trainable is None:
         return stored
-    whole = pickle.loads(stored)
+    whole = load_pickle(stored)
     objective = getattr(whole, "func", whole)  # with OptunaSearch, it is wrapped
     objective.experiment = replace(objective.experiment, trainable=trainable)
     return dump_bytes(whole)

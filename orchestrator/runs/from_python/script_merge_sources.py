@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import pickle
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from ripieno._shared.pickled_code import load_pickle
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import PICKLE
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import BadInput
@@ -127,5 +127,5 @@ class ScriptSources:
 def _load_space_values(files: RunFolder) -> PythonValues:
     """Return the translation of a search's space, which is stored with its pickled objective."""
     search = read_search_spec(files).search
-    objective = pickle.loads(read_given_bytes(files.path, PICKLE)) if search and search.pickled else None
+    objective = load_pickle(read_given_bytes(files.path, PICKLE)) if search and search.pickled else None
     return objective.values if isinstance(objective, DecodingObjective) else PythonValues()

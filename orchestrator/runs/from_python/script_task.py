@@ -60,7 +60,7 @@ def store_task(state: Path, functions: TaskFunctions, data: Mapping[str, Any]) -
     sys.path.append(str(folder))
     try:
         yield f"{name}:ScriptTask"
-    except (SpecInvalid, MemberDiffers):
+    except SpecInvalid, MemberDiffers:
         rmtree(folder, ignore_errors=True)
         raise
     finally:

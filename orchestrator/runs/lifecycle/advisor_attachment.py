@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 import signal
 import traceback
 from collections.abc import Callable, Iterator
@@ -14,6 +13,7 @@ from typing import Any
 
 from safetensors.numpy import load
 
+from ripieno._shared.pickled_code import PROBLEM, has_foreign_code, load_pickle
 from ripieno.orchestrator.engine.core.engine_interfaces import Pool, Strategy
 from ripieno.orchestrator.engine.core.messages import GIVEN, Ref
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import PICKLE
@@ -54,7 +54,7 @@ def attach_advisor(
         return
     if handover.advisor is None:
         add_import_paths(*run.started.paths)
-    advisor: Advisor = handover.advisor or pickle.loads(run.values.get_bytes(_ADVISOR_REF))
+    advisor: Advisor = handover.advisor or load_pickle(run.values.get_bytes(_ADVISOR_REF))
     folder = run.files.path.absolute()
     with collect_rarely():
         strategy.restore_advisor(advisor, str(folder))
@@ -76,7 +76,7 @@ def attach_advisor(
 
 def load_advisor(folder: Path) -> Any:
     """Return a stored run's advisor as it was before its first call."""
-    return pickle.loads(read_given_bytes(folder, ADVISOR))
+    return load_pickle(read_given_bytes(folder, ADVISOR))
 
 
 def read_given_bytes(folder: Path, name: str) -> bytes:
@@ -100,6 +100,8 @@ def _update_objective(run: OpenRun, handover: Handover) -> None:
     objective = handover.replace_objective(stored) if handover.replace_objective else stored
     if has_expired_objects(objective):
         raise BadInput(f"{EXPIRED}.")
+    if has_foreign_code(objective):  # or every trial would count as failed
+        raise BadInput(f"the objective of run {run.files.run} {PROBLEM}.")
     if objective != stored:
         run.values.release([_OBJECTIVE_REF])
         run.values.put_bytes(_OBJECTIVE_REF, PICKLE, objective)

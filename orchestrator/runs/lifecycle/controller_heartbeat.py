@@ -10,7 +10,6 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -42,8 +41,6 @@ from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
 HEARTBEAT_INTERVAL_S = 0.5
 COMMAND_INTERVAL_S = 2.0  # a command reports no more often
 MAX_UNSENT = 100  # reports of each kind that are kept while the controller is away
-
-T = TypeVar("T")
 
 
 @contextmanager
@@ -247,6 +244,6 @@ class _Heartbeat:
         )
 
 
-def _take_all(items: deque[T]) -> Iterator[T]:
+def _take_all[T](items: deque[T]) -> Iterator[T]:
     while items:
         yield items.popleft()

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import redirect_stderr, redirect_stdout
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 import msgspec
@@ -60,8 +60,6 @@ from ripieno.orchestrator.spec.multi_stage_specs import preview_stage
 from ripieno.orchestrator.spec.top_level_schema import OneVerb
 from ripieno.orchestrator.spec.validation_errors import Violation
 from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking
-
-_Stage = TypeVar("_Stage", bound=OneVerb)
 
 IN_ONE_PROCESS: Mapping[str, Mapping[str, Any]] = {
     "train": {"trainer": None, "exchange": "central", "exchange_dtype": "int32"},
@@ -133,11 +131,11 @@ def _has_own_settings(stage: Spec) -> bool:
         return True
     try:
         return isinstance(task := load_task(stage.task), LightningTask) or detects_own_training(stage, task)
-    except (Exception, SystemExit):  # the run raises it again, in the debugger
+    except Exception, SystemExit:  # the run raises it again, in the debugger
         return False
 
 
-def _fit_into_one_process(stage: _Stage) -> _Stage:
+def _fit_into_one_process[Stage: OneVerb](stage: Stage) -> Stage:
     section, values = stage.section, IN_ONE_PROCESS.get(stage.verb, {})
     for key, value in values.items():
         if key in section.model_fields_set and getattr(section, key) not in (value, "auto"):

@@ -59,7 +59,7 @@ def write_model(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelW
         raise RunFailed(
             f"the model cannot be saved: {error.failure.message}", traceback=error.failure.traceback
         ) from error
-    except (OSError, RipienoError):
+    except OSError, RipienoError:
         raise
     except Exception as error:  # from importing the task, if there is no worker
         description = "".join(traceback.format_exception(error))

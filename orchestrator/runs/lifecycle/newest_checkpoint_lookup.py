@@ -79,7 +79,7 @@ def save_newest_checkpoint(run: RecordedRun, file: Path) -> str:
             for candidate in sorted([*_list_files(run), *_list_snapshots(run)], key=lambda item: -item.step):
                 try:
                     candidate.write(file)
-                except (FileNotFoundError, ValueMissing):
+                except FileNotFoundError, ValueMissing:
                     continue
                 except WorkFailed as error:
                     raise NotExported(run.files.run, error.failure.message) from error

@@ -49,7 +49,7 @@ def build_order(*, finish: bool, confirm: bool, **values: Any) -> Order:
     try:
         plain = msgspec.json.decode(json.dumps(value, allow_nan=False, default=_convert_to_json), type=value_type)
         msgspec.msgpack.encode(plain)  # the journal must be able to hold it
-    except (TypeError, ValueError, OverflowError, msgspec.DecodeError):
+    except TypeError, ValueError, OverflowError, msgspec.DecodeError:
         raise OrderRefused(f"{kind} is {value!r:.80}, but must be {expected}.") from None
     return create_order(kind, plain)
 

@@ -327,7 +327,7 @@ def _exists(path: Path) -> bool:
     """Like `Path.exists`, but raise for an invalid path."""
     try:
         path.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return True
 

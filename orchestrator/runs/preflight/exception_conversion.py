@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import ParamSpec
 
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys
 
 MAX_ERROR_LENGTH = 200  # characters of the exception's message
 
-P = ParamSpec("P")
 
-
-def run_guarded(
+def run_guarded[**P](
     keys: Keys, check: Callable[P, Iterable[Violation]], *args: P.args, **kwargs: P.kwargs
 ) -> Iterator[Violation]:
     """Run a check and yield its errors. If it raises, yield an error for `keys` instead."""

@@ -38,6 +38,6 @@ def _dump_tracking(spec: Spec) -> dict[str, object]:
 def _can_resolve(path: Path) -> bool:
     try:
         path.resolve()
-    except (OSError, ValueError, RuntimeError):
+    except OSError, ValueError, RuntimeError:
         return False
     return True

@@ -49,7 +49,7 @@ def check_in_child(fork_server: ForkServer, source: Source, spec: Spec) -> Seque
                 request = encode_value(_build_request(source, spec)).encode()
                 streams = child_end.fileno(), 2, 2  # stdout may be reserved for JSON
                 child = fork_server.fork(f"{__name__}:serve", "", name="dry-run", path=sys.path, streams=streams)
-        except (ForkServerUnavailable, TypeError):
+        except ForkServerUnavailable, TypeError:
             return check_user_code(spec)
         with child:
             try:
@@ -58,7 +58,7 @@ def check_in_child(fork_server: ForkServer, source: Source, spec: Spec) -> Seque
                 from ripieno.trainers.tasks.source_code_hashes import remember_source_files
 
                 violations, files = decode_result(_run_checks, connection.recv_bytes())
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 return [Violation((("task",),), f"task: the dry run of {spec.task} {_describe_exit(child)}.")]
     for task, found in files.items():
         remember_source_files(task, found)

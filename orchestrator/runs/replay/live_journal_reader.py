@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from math import inf
 from time import monotonic
-from typing import Generic, TypeVar
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Observer
 from ripieno.orchestrator.engine.core.messages import EventBatch
@@ -17,10 +16,8 @@ from ripieno.orchestrator.runs.compat.first_release_journal import read_losses
 from ripieno.orchestrator.runs.replay.journal_replay import build_replay_core, load_snapshot, replay_batch
 from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun
 
-T = TypeVar("T", bound=Observer)
 
-
-class JournalFollower(Generic[T]):
+class JournalFollower[T: Observer]:
     """Replays a run's event batches through a core and passes the resulting actions to `observer`.
 
     When a failed run is resumed, the batch that caused the failure is discarded (see `drop_retried_failures`). The

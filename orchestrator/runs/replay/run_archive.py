@@ -166,7 +166,7 @@ def _copy_json(file: Path, target: Path) -> None:
     """Copy a file in which the name of a secret may be a key, or the item before it."""
     try:
         content = json.loads(file.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         content = None
     redacted = _redact_keeping_trials(content)
     if redacted == content:

@@ -151,7 +151,7 @@ def find_engine(files: RunFolder) -> LockHolder | None:
             return None
         process = psutil.Process(holder.pid)
         return holder if process.create_time() <= locked_s + 1 and process.status() != psutil.STATUS_ZOMBIE else None
-    except (OSError, psutil.Error):
+    except OSError, psutil.Error:
         return None
 
 

@@ -8,13 +8,11 @@ import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ripieno.orchestrator.runs.web_ui.blocks import Cell, Header, Link, Search, Select, Table
 from ripieno.orchestrator.runs.web_ui.page_url import PageUrl
 from ripieno.orchestrator.text_formatting import format_count, format_number
-
-T = TypeVar("T")
 
 PAGE_ROWS = 50
 COMPARISONS = {
@@ -30,7 +28,7 @@ MAX_SEARCH_CHARS = 500
 
 
 @dataclass(frozen=True)
-class Column(Generic[T]):
+class Column[T]:
     """A column of a table of items.
 
     Attributes:
@@ -47,7 +45,7 @@ class Column(Generic[T]):
     descends: bool = False
 
 
-def build_table(title: str, columns: Sequence[Column[T]], items: Sequence[T], note: str = "") -> Table:
+def build_table[T](title: str, columns: Sequence[Column[T]], items: Sequence[T], note: str = "") -> Table:
     """Build a table of all items in their order."""
 
     def build_cell(column: Column[T], item: T) -> Cell:
@@ -58,7 +56,7 @@ def build_table(title: str, columns: Sequence[Column[T]], items: Sequence[T], no
     return Table(title, [Header(column.label, column.style) for column in columns], rows, note)
 
 
-def build_sorted_table(
+def build_sorted_table[T](
     url: PageUrl, title: str, columns: Sequence[Column[T]], items: Sequence[T], default: str, note: str = ""
 ) -> Table:
     """Build the page of a table that `url` selects. Its `sort`, or `default`, is a label, after "-" to descend."""
@@ -82,7 +80,7 @@ def build_sorted_table(
     )
 
 
-def sort_items(items: Sequence[T], get_value: Callable[[T], Any], *, descends: bool) -> list[T]:
+def sort_items[T](items: Sequence[T], get_value: Callable[[T], Any], *, descends: bool) -> list[T]:
     """Sort stably. Texts sort with their numbers by value, and items without a value or with NaN come last."""
     keyed, missing = [], []
     for item in items:
@@ -97,7 +95,7 @@ def _pad_numbers(text: str) -> str:
     return re.sub(r"\d+", lambda number: number[0].zfill(12), text.casefold())
 
 
-def search_items(
+def search_items[T](
     url: PageUrl, items: Sequence[T], get_text: Callable[[T], str], look_up: Callable[[T, str], Any]
 ) -> Sequence[T]:
     """Return the items that match every term of `q`: a word in their text, or a condition such as `lr<0.1`."""

@@ -134,7 +134,7 @@ def _build_column(values: Sequence[Json]) -> Any:
 
     try:
         return pa.array(values)
-    except (pa.ArrowInvalid, pa.ArrowTypeError):
+    except pa.ArrowInvalid, pa.ArrowTypeError:
         return pa.array([None if value is None else format_config_value(value) for value in values], pa.string())
 
 

@@ -153,7 +153,7 @@ def load_final(folder: Path) -> FinalRecord | None:
 
     try:
         return msgspec.msgpack.decode(read_file(folder / FILE), type=FinalRecord, dec_hook=decode)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

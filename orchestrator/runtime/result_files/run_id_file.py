@@ -78,7 +78,7 @@ def list_identities(folder: Path) -> list[Identity]:
     try:
         kept = json.loads(read_file(folder / FILE))
         return msgspec.convert([kept, *kept.get("earlier", ())], list[Identity])
-    except (OSError, ValueError, TypeError, AttributeError, RecursionError, msgspec.ValidationError):
+    except OSError, ValueError, TypeError, AttributeError, RecursionError, msgspec.ValidationError:
         return []
 
 

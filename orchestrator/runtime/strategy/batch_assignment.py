@@ -6,7 +6,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from heapq import heappop, heappush
 from math import ceil
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec import Struct, field
 
@@ -15,8 +15,6 @@ UNBOUNDED = 1 << 62
 PATIENCE = 3  # in rounds
 QUEUE_WINDOWS = 4  # a worker loses its queue once the others have gone through theirs this often
 LATENESS_WEIGHT = 0.1  # of the newest step in `update_lateness`
-
-Worker = TypeVar("Worker", int, str)
 
 
 def count_blocks_per_epoch(samples: int, batch_size: int, drop_last: bool = False) -> int:
@@ -29,7 +27,9 @@ def count_blocks_per_epoch(samples: int, batch_size: int, drop_last: bool = Fals
     return max(1, ceil((kept - 1) / batch_size)) if batch_size > 1 else kept
 
 
-def update_lateness(lateness: dict[Worker, float], asked: Iterable[Worker], in_time: Container[Worker]) -> None:
+def update_lateness[Worker: (int, str)](
+    lateness: dict[Worker, float], asked: Iterable[Worker], in_time: Container[Worker]
+) -> None:
     """Add a step to each asked worker's moving average of the share of its gradients that were discarded."""
     for worker in asked:
         before = lateness.get(worker, 0.0)

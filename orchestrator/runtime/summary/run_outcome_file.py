@@ -64,7 +64,7 @@ def load_outcome_at(folder: Path, ended: Ended | None) -> Outcome | None:
         raise JournalDamaged(
             str(files.outcome), 0, f"the file cannot be read ({error.strerror}). Move it out of the run's folder"
         ) from None
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+    except ValueError, KeyError, TypeError, AttributeError, RecursionError:
         return None
     if seal == _compute_seal(content, hash_journal_end(files, ended)):
         return _relocate(outcome, folder)

@@ -81,7 +81,7 @@ class WorkingCopy:
         """Return the new and modified files and links, relative to `folder`. An unfinished copy has none."""
         try:
             times = json.loads((self._root / LISTING).read_text())
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return []
         entries = (entry for entry in iter_entries(self._root) if entry.name != LISTING)
         changed = (entry.path for entry in entries if times.get(entry.path) != _get_time(entry))

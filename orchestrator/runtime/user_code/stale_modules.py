@@ -145,7 +145,7 @@ def _matches_definitions(module: ModuleType, file: str, source: bytes, *, with_c
     try:
         tree = ast.parse(source)
         compiled = {*_iter_code(compile(tree, file, "exec", dont_inherit=True))}
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return False
     values = [*vars(module).values()]
     values += [member for value in values if issubclass(type(value), type) for member in vars(value).values()]

@@ -100,7 +100,7 @@ class _Search:
         try:
             with warnings.catch_warnings(action="ignore"):
                 tree = ast.parse(source)
-        except (SyntaxError, ValueError, RecursionError):
+        except SyntaxError, ValueError, RecursionError:
             return
         if str(file.with_name("__init__.py")) not in self._files.members and str(file.parent) not in self._folders:
             self._folders.append(str(file.parent))  # a script imports from its own folder

@@ -207,7 +207,7 @@ class _Training:
         """Return the optimizer steps of one epoch, or 0 if the data are not known here."""
         try:
             samples = self.context.samples(Split.TRAIN)
-        except (Exception, SystemExit):  # reported elsewhere
+        except Exception, SystemExit:  # reported elsewhere
             return 0
         blocks = count_blocks_per_epoch(samples, self.section.batch_size, self.section.drop_last) if samples else 0
         train = self.stage.train

@@ -10,10 +10,10 @@ from importlib import import_module
 from math import inf
 from multiprocessing.connection import Connection
 from time import monotonic
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from ripieno._shared.code_importer import follow_import_path
-from ripieno.cluster.child_process_entry_points import make_pythonpath_env
+from ripieno.cluster.child_process_entry_points import fork_by_default, make_pythonpath_env
 from ripieno.cluster.connected_command import connect_to_parent, start_connected
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.engine.core.messages import Cause, Failure
@@ -72,7 +72,7 @@ class IsolatedProcess:
         self.wait(interrupted)
         try:
             answer = self._connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             answer = self._describe_exit()
         if isinstance(answer, Failure):
             self.close(GRACE_S)
@@ -96,10 +96,7 @@ class Closable(Protocol):
     def close(self) -> None: ...
 
 
-T = TypeVar("T", bound=Closable)
-
-
-class IdleProcesses(Generic[T]):
+class IdleProcesses[T: Closable]:
     """The few latest processes that wait for their next work item, by the state that they are in."""
 
     def __init__(self, limit: int | None = None) -> None:
@@ -123,6 +120,7 @@ class IdleProcesses(Generic[T]):
 
 def _serve_parent(connection: Connection) -> None:
     attach_to_run()
+    fork_by_default()
     try:
         sys.path[:], module = connection.recv()
         follow_import_path()

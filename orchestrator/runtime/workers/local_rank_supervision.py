@@ -209,7 +209,7 @@ class LocalRanks:
         """Receive one answer. Raises GangEnded."""
         try:
             answered = msgspec.msgpack.decode(connection.recv_bytes(), type=RankReply)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise GangEnded(f"the gang's {self._names[number]} exited") from None
         if answered.ended:
             raise GangEnded(answered.ended)

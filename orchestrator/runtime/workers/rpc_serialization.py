@@ -9,12 +9,10 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, get_type_hints
 
 import msgspec
 from pydantic import BaseModel
-
-T = TypeVar("T")
 
 
 def name_function(function: Callable[..., Any]) -> str:
@@ -41,7 +39,7 @@ def decode_arguments(function: Callable[..., Any], text: str) -> Sequence[Any]:
     return [msgspec.convert(value, kind, dec_hook=_from_builtin) for value, kind in pairs]
 
 
-def decode_result(function: Callable[..., T], data: bytes | memoryview) -> T:
+def decode_result[T](function: Callable[..., T], data: bytes | memoryview) -> T:
     """Decode what the function returned. Raises ValueError or msgspec.ValidationError."""
     result: T = msgspec.convert(json.loads(bytes(data)), get_type_hints(function)["return"], dec_hook=_from_builtin)
     return result

@@ -48,7 +48,7 @@ def load_start_report(file: Path) -> StartReport:
     """Read a report. An engine without one, such as that of an earlier release, may have begun its work."""
     try:
         return msgspec.json.decode(file.read_bytes(), type=StartReport)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return BEGUN
 
 

@@ -85,7 +85,7 @@ class TrialForks:
                     outcome[0] = answered
                     _run_exit_handlers()
                     self._flush_files()
-                except (EOFError, ConnectionError):
+                except EOFError, ConnectionError:
                     outcome[0] = disconnected
                 finally:
                     os._exit(1)

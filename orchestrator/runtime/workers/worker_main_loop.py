@@ -283,10 +283,11 @@ def prepare(
         shared = values, execute, slow_factor, launched.extra_s
         if launched.gang:
             on_cpu = replace(context, device=torch.device("cpu"))  # the GPUs belong to the ranks
-            execute = gang_member_class(gang, session, launched.endpoint, on_cpu, *shared).execute
+            member = gang_member_class(gang, session, launched.endpoint, on_cpu, *shared)
         else:
-            execute = member_class(session, launched.endpoint, context, *shared).execute
-        return execute
+            member = member_class(session, launched.endpoint, context, *shared)
+        wrapped: Callable[[Work], tuple[Mapping[str, Ref], Mapping[str, float]]] = member.execute
+        return wrapped
 
     return make
 

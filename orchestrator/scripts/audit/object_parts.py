@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import gc
 import io
-import warnings
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, cached_property, partial
-from itertools import islice
+from itertools import batched, chain, count, islice, repeat, starmap
 from types import BuiltinMethodType, FunctionType, GeneratorType, MethodType, ModuleType
 from typing import Any
 from zlib import crc32
@@ -37,6 +36,8 @@ ZERO_ATTRIBUTES = ("ds_", "applied_pre_backward", "pre_bwd_fn", "post_bwd_fn", "
 """The starts of the names under which ZeRO-3 keeps its counters on the model's layers."""
 
 SEQUENCES = (list, tuple, deque)
+WRAPPING_ITERATORS = (batched, chain, islice, starmap)
+"""They advance only together with an iterator that they hold."""
 
 Parts = dict[str, Any]
 
@@ -75,10 +76,10 @@ def sample_items(container: Any) -> Parts:
     """Return the items of a dict or a sequence. Of a long one, those at both ends and some between them."""
     is_dict = isinstance(container, dict)
     base = next(kind for kind in (dict, *SEQUENCES) if isinstance(container, kind))
-    count = base.__len__(container)  # a subclass may compute its items
-    stride = 1 if count <= MAX_ITEMS else count // SAMPLED_ITEMS
+    size = base.__len__(container)  # a subclass may compute its items
+    stride = 1 if size <= MAX_ITEMS else size // SAMPLED_ITEMS
     if not is_dict:
-        indices = {*range(0, count, stride), *range(min(count, 4)), *range(max(0, count - 4), count)}
+        indices = {*range(0, size, stride), *range(min(size, 4)), *range(max(0, size - 4), size)}
         return {f"[{index}]": base.__getitem__(container, index) for index in sorted(indices)}
     items = dict.items(container)
     pairs = [*islice(items, 0, None, stride), *islice(reversed(items), 4 if stride > 1 else 0)]
@@ -262,9 +263,10 @@ def _list_file_parts(file: Any) -> Parts:
 
 def _list_native_parts(value: Any) -> Parts:
     """Return what an object of an extension module shows: its position, its bytes, or the objects that it holds."""
-    if isinstance(value, Iterator):
-        with warnings.catch_warnings(action="ignore"):  # Python 3.12 deprecates it for `itertools`
-            return {".position": value.__reduce__()[1:]}
+    if isinstance(value, count | repeat):
+        return {".position": repr(value)}
+    if isinstance(value, Iterator) and not isinstance(value, WRAPPING_ITERATORS):
+        return {".position": value.__reduce__()[1:]}  # the other `itertools` hide theirs, and raise
     if hasattr(type(value), "_restype_"):  # a ctypes function; its address differs between starts
         return {}
     with suppress(TypeError, ValueError, BufferError):

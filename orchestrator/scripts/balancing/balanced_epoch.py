@@ -15,7 +15,7 @@ from ripieno.orchestrator.scripts.balancing.pass_checks import PassChecks
 from ripieno.orchestrator.scripts.balancing.step_division import Batch
 from ripieno.orchestrator.scripts.balancing.step_source import StepSource
 
-Passes: TypeAlias = Generator[tuple[Any, Callable[[], float]], None, None]
+Passes: TypeAlias = Generator[tuple[Any, Callable[[], float]]]
 
 OWN_SUMS = (
     "ranks now run different numbers of samples, so a sum over one rank's batches is not its usual share. For a mean "
@@ -41,7 +41,7 @@ class Epoch:
         self._loaded = deque[Any]()
         self._shares: LabelShares | None = None
 
-    def iterate(self) -> Generator[Step, None, None]:
+    def iterate(self) -> Generator[Step]:
         source = self.source
         state = self._state
         with source.run_epoch(), self._note_failure(), ExitStack() as stack:

@@ -32,7 +32,7 @@ from ripieno.orchestrator.scripts.replica.shared_epochs import SharedEpochs
 
 _states = WeakKeyDictionary[nn.Module, ModelState]()
 _exchanges = WeakKeyDictionary[nn.Module, StoreExchange]()
-_epochs = WeakValueDictionary[int, Generator[Step, None, None]]()  # the running one of each model, by its ID
+_epochs = WeakValueDictionary[int, Generator[Step]]()  # the running one of each model, by its ID
 
 
 @atexit.register
@@ -170,7 +170,7 @@ class BalancedLoader:
         """
         return self._state.list_speeds()
 
-    def _open_epoch(self) -> tuple[Epoch, Generator[Step, None, None]]:
+    def _open_epoch(self) -> tuple[Epoch, Generator[Step]]:
         """Return the next epoch and its steps. Only the caller refers to those, so a `break` closes them at once."""
         key = id(self._backend.model)
         if (earlier := _epochs.get(key)) is not None:

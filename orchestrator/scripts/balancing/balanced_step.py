@@ -26,7 +26,7 @@ class Step:
         self,
         index: int,
         length: int,
-        passes: Generator[tuple[Any, Callable[[], float]], None, None],
+        passes: Generator[tuple[Any, Callable[[], float]]],
         totals: StepTotals | None = None,
     ) -> None:
         self.index = index

@@ -155,7 +155,7 @@ def start_server() -> dist.TCPStore | None:
         listener = listen(address)
         port = listener.getsockname()[1]
         return dist.TCPStore(address, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
-    except (OSError, RuntimeError, ExchangeAborted):
+    except OSError, RuntimeError, ExchangeAborted:
         return None
 
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
@@ -27,8 +27,6 @@ from ripieno.orchestrator.scripts.collective_calls import listen
 from ripieno.orchestrator.scripts.ranks.rank_state import format_ranks
 from ripieno.orchestrator.scripts.ranks.start_prefix import open_start_store
 from ripieno.trainers.gradient_exchange.signed_pickles import SignatureInvalid
-
-T = TypeVar("T")
 
 DEADLOCK_S = 30.0
 MAX_POLL_S = 0.05
@@ -62,7 +60,7 @@ class StoreExchange:
     def _store(self) -> Any:
         return open_start_store(self._shared, "balance", self.rank, self.world_size)
 
-    def reduce(self, message: T, merge: Callable[[list[T]], T]) -> T:
+    def reduce[T](self, message: T, merge: Callable[[list[T]], T]) -> T:
         """Return the merge of all ranks' messages, which must be associative. Raises LoopError if a rank has left."""
         self._finish_reading()
         self._round += 1
@@ -76,7 +74,7 @@ class StoreExchange:
             raise RankLeft(f"rank {merged.rank} has left the loop, but rank {self.rank} goes on. {merged.reason}")
         return merged
 
-    def gather(self, message: T) -> list[T]:
+    def gather[T](self, message: T) -> list[T]:
         """Return each rank's message, like `reduce`."""
         return self.reduce([message], _concatenate)
 
@@ -89,7 +87,7 @@ class StoreExchange:
             if len(self._team) < self.world_size:
                 self._open_tree("team totals", self._team)
 
-    def gather_team(self, message: T, topic: str = "batches") -> dict[int, T]:
+    def gather_team[T](self, message: T, topic: str = "batches") -> dict[int, T]:
         """Return the message of each rank of the team. Call it at most once per topic and round, on any thread."""
         with self._name_loss():
             tree = self._open_tree(topic, self._team)
@@ -236,7 +234,7 @@ def _merge_unless_left(merge: Callable[[list[Any]], Any], messages: list[Any]) -
     return departures[0] if departures else merge(messages)
 
 
-def _concatenate(parts: list[list[T]]) -> list[T]:
+def _concatenate[T](parts: list[list[T]]) -> list[T]:
     return list(itertools.chain.from_iterable(parts))
 
 

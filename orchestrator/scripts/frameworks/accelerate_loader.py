@@ -212,4 +212,5 @@ class _RepeatableBatches:
             generator.set_state(self._training.orders[self._loader.number])
         batches = copy(self._loader.batch_sampler)
         batches.process_index = self.process_index
-        return iter(batches)
+        iterator: Iterator[Any] = iter(batches)
+        return iterator

@@ -206,7 +206,7 @@ class MovedBatches(TrainerBatches):
             for name in (getattr(self._trainer.model, "main_input_name", "input_ids"), "attention_mask")
             if all(name in batch and torch.is_tensor(batch[name]) for batch in batches)
         }
-        return batches
+        return list(batches)
 
     def _run_passes(self, model: Any) -> Tensor:
         for batch, work in self._epoch.iterate_passes():

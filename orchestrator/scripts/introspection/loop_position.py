@@ -269,5 +269,5 @@ def _get_line(instruction: dis.Instruction) -> int:
 def _list_stored(instruction: dis.Instruction) -> Sequence[str]:
     if instruction.opname in ("STORE_FAST", "STORE_NAME", "STORE_GLOBAL", "STORE_DEREF"):
         return [instruction.argval]
-    count = instruction.opname.count("STORE_FAST")  # Python 3.13 joins two instructions
+    count = instruction.opname.count("STORE_FAST")  # Python joins two instructions
     return instruction.argval[:count] if count else ()

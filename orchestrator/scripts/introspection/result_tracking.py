@@ -6,11 +6,14 @@ each number that it passes to PyTorch therefore counts as tainted, except its li
 
 from __future__ import annotations
 
+import dis
 import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
+from functools import cache
 from traceback import walk_stack
+from types import CodeType
 from typing import Any
 
 import numpy as np
@@ -117,7 +120,7 @@ class ResultTracker(TorchFunctionMode):
         if caller.f_globals.get("__name__", "").partition(".")[0] in LIBRARIES:  # their other numbers are settings
             return not numbers.isdisjoint(self._read_numbers)
         has_array = any(isinstance(value, np.ndarray) for value in inputs)
-        return has_array or not numbers.issubset(caller.f_code.co_consts)
+        return has_array or not numbers.issubset(_list_literals(caller.f_code))
 
 
 def is_in_compiled_code() -> bool:
@@ -133,3 +136,10 @@ def _list_storages(tensor: Tensor) -> Iterator[int]:
                 yield from _list_storages(part)
     elif torch._C._has_storage(tensor) and tensor.numel():
         yield tensor.untyped_storage().data_ptr()
+
+
+@cache
+def _list_literals(code: CodeType) -> frozenset[object]:
+    """Return a function's literal numbers. Small integers are in its instructions, and not among its constants."""
+    small = (item.argval for item in dis.get_instructions(code) if item.opname == "LOAD_SMALL_INT")
+    return frozenset([*small, *(value for value in code.co_consts if isinstance(value, int | float))])

@@ -7,7 +7,6 @@ This inference is frozen, and the audit finds what it misses: a script declares 
 
 from __future__ import annotations
 
-import ctypes
 import dis
 import sys
 from collections import deque
@@ -16,7 +15,7 @@ from contextlib import contextmanager
 from functools import cache, partial
 from itertools import islice
 from pathlib import Path
-from types import FrameType, SimpleNamespace
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -193,7 +192,7 @@ class ScriptVariables:
                 seen.add(id(frame.f_globals))
                 add(f"{frame.f_globals.get('__name__')}:<module> ", frame.f_globals, frame.f_globals.__setitem__, 0)
             if frame.f_locals is not frame.f_globals:
-                add(f"{name_frame(frame)} ", read_locals(frame), partial(_assign_local, frame), 0)
+                add(f"{name_frame(frame)} ", read_locals(frame), frame.f_locals.__setitem__, 0)
         while pending:
             variable = pending.popleft()
             if variable.path in self._ignored:
@@ -293,9 +292,3 @@ def _write(variable: _Variable, saved: Any, is_same_object: bool) -> None:
         value.detach().copy_(saved)
     else:
         variable.assign(saved)
-
-
-def _assign_local(frame: FrameType, name: str, value: Any) -> None:
-    frame.f_locals[name] = value
-    if sys.version_info < (3, 13):  # from then on, `f_locals` writes through
-        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))

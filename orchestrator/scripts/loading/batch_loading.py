@@ -58,7 +58,8 @@ class BatchReader:
         self._prepared = copy(loader) if is_prepared_loader(loader) else None  # a copy, since it is a weak key
         is_saved = bool(loader.num_workers and read_settings())
         self._worker = ReportingWorker(loader.worker_init_fn, loader.collate_fn, saves_libraries=is_saved)
-        options = {name: getattr(loader, name) for name in OPTIONS} | {"worker_init_fn": self._worker.start}
+        options: dict[str, Any] = {name: getattr(loader, name) for name in OPTIONS}
+        options["worker_init_fn"] = self._worker.start
         dataset: Any = _Batched(loader.dataset) if getattr(loader.dataset, "__getitems__", None) else loader.dataset
         self._create_loader = partial(
             DataLoader, dataset, batch_sampler=self._requests, collate_fn=self._worker.collate, **options

@@ -51,7 +51,7 @@ def find_as_is_reason(loader: Any, *, backup_ranks: int = 0, needs_length: bool 
 def _has_length(loader: DataLoader[Any]) -> bool:
     try:
         len(loader)
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return False
     return True
 

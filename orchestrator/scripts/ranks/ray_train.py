@@ -24,7 +24,7 @@ def is_train_worker() -> bool:
         return False
     try:
         return bool(train.get_context().get_world_size() > 1)
-    except (RuntimeError, DeprecationWarning, TypeError):  # a driver, or a trial of Ray Tune
+    except RuntimeError, DeprecationWarning, TypeError:  # a driver, or a trial of Ray Tune
         return False
 
 

@@ -50,7 +50,7 @@ def run_further_node(node: RayNode, head: HeadAccess, folder: Path, stop: Event)
     try:
         with start_ray(node, head, folder, lambda: stop.is_set() or watch.is_gone()) as process:
             _serve(node, head, process, watch, stop)
-    except (Stopped, RayFailed):
+    except Stopped, RayFailed:
         if stop.is_set() or not watch.is_gone():
             raise
 

@@ -86,7 +86,7 @@ def load_report(folder: Path, run: str) -> JobReport:
     """Return a job's report, or an empty one."""
     try:
         return msgspec.json.decode(get_report_path(folder, run).read_bytes(), type=JobReport)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return JobReport()
 
 

@@ -74,6 +74,6 @@ def list_tasks(jobs_url: str) -> Set[Task] | None:
             for filters in ([("state", "=", "RUNNING")], [("state", "=", "FINISHED")])
             for task in state.list_tasks(jobs_url, filters, limit=MAX_TASKS, raise_on_missing_output=False)
         ]
-    except (RayStateApiException, OSError):
+    except RayStateApiException, OSError:
         return None
     return {Task(task.task_id, task.node_id, task.state == "RUNNING") for task in found}

@@ -45,6 +45,6 @@ def _list_client_metrics(spec: Spec, context: Context) -> list[str]:
         request = next(ClientEvaluation(1, NONE).take_requests(strategy.settings, frozenset()))
         inputs = {"weights": context.model(model).weights()}
         _, metrics = run_kind(request.kind, inputs, {**request.params, "model": model}, context)
-    except (Exception, SystemExit):  # a client may need to train first; a trial then names the metrics
+    except Exception, SystemExit:  # a client may need to train first; a trial then names the metrics
         return []
     return [name.removeprefix(METRIC) for name in metrics if name.startswith(METRIC)]

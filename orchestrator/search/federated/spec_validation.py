@@ -156,7 +156,7 @@ def _check_trial(spec: Spec, context: Context | None) -> Iterator[Violation]:
 
     try:
         layout = context.model(federate.build_arguments).layout
-    except (Exception, SystemExit):  # errors of the user's model are reported elsewhere
+    except Exception, SystemExit:  # errors of the user's model are reported elsewhere
         return
     elements = sum(span.stop - span.start for span in find_personal_spans(layout, federate.personal))
     elements += layout.size * bool(federate.compression or federate.aggregation.rule.control)

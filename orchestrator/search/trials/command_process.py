@@ -157,7 +157,7 @@ class CommandProcess:
                     peer.send_bytes(b"stop")
                     break
             failure = msgspec.msgpack.decode(peer.recv_bytes(), type=Failure | None)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             failure = Failure(Cause.LOST_NODE, "a host of the trial was lost")
         self._failures += [failure] if failure else []
 

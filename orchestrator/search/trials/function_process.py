@@ -119,7 +119,7 @@ class FunctionProcess:
                 return None
         try:
             message: Message | Loaded | Stateful | StateChange = self._connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             end = self._command.wait(2 * GRACE_S) if self._command else None
             self.close()
             return _describe_exit(end)

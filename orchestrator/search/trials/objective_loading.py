@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import importlib
 import inspect
-import pickle
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple, TypeAlias
 
+from ripieno._shared.pickled_code import load_pickle
 from ripieno.orchestrator.text_formatting import did_you_mean
 
 SAMPLER_IMPORTS = {
@@ -48,7 +48,7 @@ class ObjectiveInvalid(Exception):
 def load_function(source: FunctionSource) -> Callable[[Any], Any]:
     loading.append(source.name.partition(":")[0])
     try:
-        function: Callable[..., Any] = pickle.loads(source.pickled) if source.pickled else import_function(source.name)
+        function: Callable[..., Any] = load_pickle(source.pickled) if source.pickled else import_function(source.name)
     finally:
         loading.pop()
     if isinstance(function, type) or not callable(function) or inspect.iscoroutinefunction(function):

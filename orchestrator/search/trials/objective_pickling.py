@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import pickle
 import re
 import sys
 import zlib
@@ -15,6 +14,7 @@ from typing import IO, Any
 
 import cloudpickle
 
+from ripieno._shared.pickled_code import Unpickler
 from ripieno.orchestrator.search.trials.ray_in_trials import list_ray_types, reduce_ray_object
 
 CLASS_ID = re.compile("[0-9a-f]{32}")
@@ -54,7 +54,7 @@ class _SharingPickler(_Pickler):
         return self._keys.get(id(obj))
 
 
-class _SharingUnpickler(pickle.Unpickler):
+class _SharingUnpickler(Unpickler):
     def __init__(self, file: IO[bytes], shared: Mapping[Any, Any]) -> None:
         super().__init__(file)
         self._shared = shared

@@ -1,6 +1,7 @@
 """`python -m …search_trial_process ADDRESS`: the child of a worker in which an objective function runs."""
 
 from ripieno._shared.code_importer import follow_import_path
+from ripieno.cluster.child_process_entry_points import fork_by_default
 from ripieno.cluster.connected_command import connect_to_parent
 from ripieno.orchestrator.runtime.workers.output_capture import attach_to_run
 from ripieno.orchestrator.runtime.workers.trial_forking import finish_fork
@@ -9,6 +10,7 @@ from ripieno.orchestrator.search.trials.objective_function_runner import serve
 
 def main() -> None:
     follow_import_path()
+    fork_by_default()
     attach_to_run()
     serve(connect_to_parent())
 

@@ -184,7 +184,7 @@ def _to_number(name: str, value: Any) -> float:
     try:
         if not isinstance(value, str | bytes):
             return float(value.item() if hasattr(value, "item") else value)
-    except (TypeError, ValueError, OverflowError, RuntimeError):
+    except TypeError, ValueError, OverflowError, RuntimeError:
         pass
     if name == UNNAMED:
         raise ValueError(f"the objective's result is {value!r:.80}, but must be a number or a dict of numbers")

@@ -43,7 +43,7 @@ def _has_account() -> bool:
     server = urlsplit(os.environ.get("WANDB_BASE_URL", "https://api.wandb.ai")).netloc
     try:
         return server in netrc(Path(os.environ.get("NETRC", "~/.netrc")).expanduser()).hosts
-    except (OSError, NetrcParseError, UnicodeError):
+    except OSError, NetrcParseError, UnicodeError:
         return False
 
 

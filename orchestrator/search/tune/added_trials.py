@@ -64,5 +64,5 @@ def _list_ranges(space: ParamSpace) -> dict[str, tuple[tuple[Any, ...], Any]]:
 def _contains(domain: Any, value: Any) -> bool:
     try:
         return bool(domain.is_valid(value) and domain.cast(value) == value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False

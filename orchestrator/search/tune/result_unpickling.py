@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import pickle
 import zlib
 from base64 import b64decode
 from collections.abc import Callable, Mapping
@@ -11,6 +10,7 @@ from contextvars import ContextVar
 from importlib import import_module
 from typing import Any
 
+from ripieno._shared.pickled_code import Unpickler
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.search.tune.user_objects import make_idle_objects
 from ripieno.orchestrator.search.tune.value_encoding import ObjectUnavailable
@@ -38,7 +38,7 @@ class StandIn:
         return
 
 
-class _ResultUnpickler(pickle.Unpickler):
+class _ResultUnpickler(Unpickler):
     def __init__(self, data: bytes, get_shared: Callable[[], Mapping[Any, Any]]) -> None:
         super().__init__(io.BytesIO(data))
         self._get_shared = get_shared
@@ -65,13 +65,13 @@ class _ResultUnpickler(pickle.Unpickler):
             return self._import_module
         try:
             return super().find_class(module, name)
-        except (Exception, SystemExit):  # the user's modules may raise anything
+        except Exception, SystemExit:  # the user's modules may raise anything
             return self._make_stand_in(module, name)
 
     def _import_module(self, module: str) -> Any:
         try:
             return import_module(module)
-        except (Exception, SystemExit):
+        except Exception, SystemExit:
             return self._make_stand_in(module, module)
 
     def _make_stand_in(self, module: str, name: str) -> type:

@@ -451,7 +451,7 @@ def _label_values(trial: TuneTrial) -> dict[str, Any]:
     for name, first in trial.evaluated_params.items():
         try:
             labels[name] = to_json_value(unflattened_lookup(name, trial.config))
-        except (LookupError, ValueError):
+        except LookupError, ValueError:
             labels[name] = to_json_value(first)
     return labels
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import pickle
 from collections.abc import Callable, Mapping, Sequence
 from importlib.util import find_spec
 from typing import Any
 
 from ray.tune import logger
 
+from ripieno._shared.pickled_code import load_pickle
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.search.trials.objective_pickling import dump_bytes, load_bytes
 from ripieno.orchestrator.search.tune.searcher_queue import SearcherQueue
@@ -112,10 +112,10 @@ def _load_objects(pickles: Sequence[bytes], unsaved: str) -> UserObjects:
 
     kinds = (tune.search.Searcher, tune.schedulers.FIFOScheduler, tune.stopper.NoopStopper)
     searcher, scheduler, stopper = (
-        pickle.loads(data) if data else kind() for data, kind in zip(pickles, kinds, strict=False)
+        load_pickle(data) if data else kind() for data, kind in zip(pickles, kinds, strict=False)
     )
     objects = UserObjects(searcher, scheduler, stopper, ())
-    objects.callbacks = [pickle.loads(data) for data in pickles[len(kinds) :] if data]
+    objects.callbacks = [load_pickle(data) for data in pickles[len(kinds) :] if data]
     objects.unsaved = unsaved
     return objects
 

@@ -136,7 +136,7 @@ def _step_class(session: TrialSession) -> None:
     can_save = type(trainable).save_checkpoint is not tune.Trainable.save_checkpoint
     try:
         _step_until_stopped(session, trainable)
-    except (TrialEnded, TrialStopped):
+    except TrialEnded, TrialStopped:
         saves_at_end = can_save if config.checkpoint_at_end is None else config.checkpoint_at_end
         if saves_at_end and session.lacks_last_checkpoint:
             with _save(trainable) as checkpoint:

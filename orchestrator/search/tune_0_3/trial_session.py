@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import pickle
 import socket
 import time
 from collections.abc import Iterator, Mapping
@@ -19,6 +18,7 @@ from typing import Any, NamedTuple
 from ray import tune
 from ray.tune.utils import flatten_dict
 
+from ripieno._shared.pickled_code import load_pickle
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.search.trials.objective_pickling import dump_bytes, dump_text
 from ripieno.orchestrator.search.trials.python_values import to_json_value, to_plain
@@ -51,7 +51,7 @@ class Progress(NamedTuple):
 
 def read_progress(folder: Path) -> Progress:
     """Read the progress from a checkpoint that the search has restored."""
-    progress: Progress = pickle.loads((folder / PROGRESS_FILE).read_bytes())
+    progress: Progress = load_pickle((folder / PROGRESS_FILE).read_bytes())
     return progress
 
 

@@ -143,7 +143,8 @@ class _Isotonic:
         np.cumsum(value * self.weight, axis=1, out=sums[:, 1:])
         means = (sums[:, None, 1:] - sums[:, :-1, None]) * self.inverse  # (rows, j, l)
         lowest = np.minimum.accumulate(means[:, :, ::-1], axis=2)[:, :, ::-1]
-        return np.maximum.accumulate(lowest, axis=1)[:, np.arange(m), np.arange(m)]
+        fitted: NDArray[np.float64] = np.maximum.accumulate(lowest, axis=1)[:, np.arange(m), np.arange(m)]
+        return fitted
 
 
 def _make_isotonic(weight: NDArray[np.float64]) -> _Isotonic:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from math import nan
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec import Struct, convert
 from msgspec.structs import asdict
@@ -19,9 +19,6 @@ from ripieno.orchestrator.runtime.strategy.batch_assignment import CLOSE, Span
 from ripieno.orchestrator.runtime.strategy.learning_rate_scaling import has_percentages
 from ripieno.orchestrator.train.strategy.sync_training_settings import Interval, SyncTrainingSettings
 from ripieno.orchestrator.train.strategy.training_state import EvaluatedVersion, State
-
-Part = TypeVar("Part", bound=Struct)
-Value = TypeVar("Value")
 
 
 class CarriedState(NamedTuple):
@@ -176,10 +173,10 @@ def _flatten(prefix: str, part: Struct) -> dict[str, float]:
     return {f"{prefix}.{name}": value for name, value in asdict(part).items() if isinstance(value, int | float)}
 
 
-def _select(prefix: str, named: Mapping[str, Value]) -> dict[str, Value]:
+def _select[Value](prefix: str, named: Mapping[str, Value]) -> dict[str, Value]:
     return {name.removeprefix(f"{prefix}."): value for name, value in named.items() if name.startswith(f"{prefix}.")}
 
 
-def _restore(prefix: str, initial: Part, scalars: Mapping[str, float]) -> Part:
+def _restore[Part: Struct](prefix: str, initial: Part, scalars: Mapping[str, float]) -> Part:
     """Invert `_flatten`. Fields without a number keep their defaults."""
     return convert(_select(prefix, scalars), type(initial), strict=False)

@@ -352,7 +352,7 @@ class Member:
         try:
             folder.mkdir(exist_ok=True)
             written = {name: write_value(folder, ref, read(ref)) for name, ref in outputs.items()}
-        except (OSError, KeyError):
+        except OSError, KeyError:
             self._answer(received, outcome, started_s)
             return
         self._values.release(list(outputs.values()))

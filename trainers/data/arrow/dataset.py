@@ -141,7 +141,7 @@ class ArrowData(Dataset[Any]):
     def _open_column(self, name: str, files: Sequence[MappedFile]) -> Column:
         chunks = [batch.column(name) for file in files for batch in file.batches]
         numbers = np.array([number for number, file in enumerate(files) for _ in file.batches])
-        layout = compute_column_layout(name, chunks, [files[number].address for number in numbers], self._where)
+        layout = compute_column_layout(name, chunks, [files[int(number)].address for number in numbers], self._where)
         if layout.kind == "list":
             self._unstackable = f"column {name!r} has rows of different length. Pad the rows to one length"
         if layout.kind == "irregular":

@@ -272,7 +272,7 @@ def _starts_with(path: Path, prefix: bytes) -> bool:
     try:
         with _open_regular_file(path) as stream:
             return stream.read(len(prefix)) == prefix
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

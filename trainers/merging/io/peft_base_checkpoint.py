@@ -28,7 +28,7 @@ def find_base_reference(module: nn.Module, frozen: Tensors) -> BaseReference | N
     locations = (name, str(Path(name).resolve())) if Path(name).is_dir() else (f"hf:{name}",)
     try:
         source = _open_base(locations[0])
-    except (TrainersError, OSError):
+    except TrainersError, OSError:
         return None
     found = {}
     for key, tensor in frozen.items():

@@ -67,7 +67,7 @@ def evaluate_client(inputs: Mapping[str, Tensors], params: Mapping[str, Json], c
     try:
         with context.randomness():
             found = collected.compute_metrics(context.task)
-    except (ValueError, ArithmeticError):  # such as the AUC of a client that has only one class
+    except ValueError, ArithmeticError:  # such as the AUC of a client that has only one class
         found = collected.means()
     names = [name for name, value in found.items() if abs(value) <= MAX_VALUE][:MAX_METRICS]
     weights = {WEIGHT + name: weight for name, weight in collected.get_custom_weights().items() if name in names}

@@ -297,7 +297,7 @@ def _explain_single_sample(request: LocalUpdateParams, data: SubsetLoader) -> It
     """Turn an error of a client with one sample into ClientTooSmall, which excludes only this client."""
     try:
         yield
-    except (MemoryError, torch.OutOfMemoryError):
+    except MemoryError, torch.OutOfMemoryError:
         raise
     except Exception as error:  # for example BatchNorm on a batch of one sample
         if len(data.indices) > 1:

@@ -98,7 +98,7 @@ def run_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
     request = msgspec.convert(params, TrialParams)
     try:
         return _run_segment(request, inputs, context)
-    except (MemoryError, torch.OutOfMemoryError):
+    except MemoryError, torch.OutOfMemoryError:
         return {}, {"out_of_memory": 1.0}
 
 

@@ -38,7 +38,7 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{- include "ripieno.labels" . | nindent 4 }}
 spec:
-  rayVersion: 2.60.0
+  rayVersion: 2.61.0
   authOptions: {mode: token, secretName: {{ .Values.secret }}}
   upgradeStrategy: {type: Recreate}    # otherwise only the controller would get a new image
   headGroupSpec:

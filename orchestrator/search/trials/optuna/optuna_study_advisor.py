@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
@@ -18,6 +17,7 @@ import optuna
 from optuna.distributions import BaseDistribution, CategoricalDistribution
 from optuna.trial import FrozenTrial, TrialState
 
+from ripieno._shared.pickled_code import load_pickle
 from ripieno._shared.private_names import get_private, set_private
 from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.text_sanitizing import list_uri_secrets
@@ -104,7 +104,7 @@ class StudyAdvisor:
                 self._progress.left, changed = load_text(advice.notes)
                 self._progress.trials |= changed
         if sampler and not missed:
-            self._given.sampler = pickle.loads(sampler)
+            self._given.sampler = load_pickle(sampler)
         elif self._progress.trials:
             self._given.sampler.reseed_rng()  # it would repeat its draws
         self._study = replace_storage(self._given, RetryingStorage(_get_storage(self._given), bool))
@@ -333,7 +333,7 @@ class StudyAdvisor:
 def _load_advisor(study: bytes, trials: int, problem: str) -> StudyAdvisor:
     if problem:
         raise BadInput(f"the search cannot continue, because {problem}. Call ripieno.search with the study again.")
-    return StudyAdvisor(pickle.loads(study), trials)
+    return StudyAdvisor(load_pickle(study), trials)
 
 
 def _describe_kind(distribution: BaseDistribution) -> Any:
