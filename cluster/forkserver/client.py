@@ -112,6 +112,11 @@ class Child:
         self._connection.close()
         self.on_close()
 
+    def detach(self) -> None:
+        """Close the handle of a process that `outlives`, once it exists. Raises ChildEnded if it never does."""
+        with self:
+            assert self.pid
+
     def __enter__(self) -> Self:
         return self
 

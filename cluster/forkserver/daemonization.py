@@ -24,10 +24,15 @@ ARGUMENT_FIELDS = slice(45, 47)
 
 
 def run_daemon(listener: int, folder: str, modules: Sequence[str]) -> None:
-    """Exit this process, and in a child of it import the modules, serve until idle and remove `folder`."""
+    """Exit this process, and call `run_server` in a child of it."""
     if os.fork():
         os._exit(0)
     os.setsid()
+    run_server(listener, folder, modules)
+
+
+def run_server(listener: int, folder: str, modules: Sequence[str]) -> None:
+    """Import the modules, serve until idle and remove `folder`."""
     drop_tag()
     signal.signal(signal.SIGTERM, partial(_terminate, os.getpid(), folder))
     gc.disable()  # collections take a fifth of the import time, and free almost nothing

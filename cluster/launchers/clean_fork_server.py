@@ -15,7 +15,7 @@ from ripieno.cluster.confinement.landlock import restrict_self
 from ripieno.cluster.confinement.sandbox import Sandbox
 from ripieno.cluster.confinement.variables import select_variables
 from ripieno.cluster.forkserver.client import ForkServer, ForkServerUnavailable, Inheritance
-from ripieno.cluster.forkserver.daemonization import fork_daemon
+from ripieno.cluster.forkserver.daemonization import run_server
 
 
 class CleanForkServer:
@@ -50,25 +50,27 @@ def make_clean_inheritance(listed: Sequence[str], homes: Path) -> Inheritance:
 
 
 def copy_server(clean: ForkServer, sandbox: Sandbox, variables: Mapping[str, str], listener: int, folder: Path) -> None:
-    """Start a confined copy of a clean server. Raises OSError, ForkServerUnavailable or ChildEnded."""
-    with clean.fork(
-        f"{__name__}:become_copy",
-        json.dumps([clean.name, str(folder), {**variables, **clean.environment}]),
+    """Have a clean server fork a confined copy of itself. Raises OSError, ForkServerUnavailable or ChildEnded."""
+    clean.fork(
+        f"{__name__}:serve_as_copy",
+        json.dumps([str(folder), {**variables, **clean.environment}]),
         name="forkserver",
         path=sys.path,
         folder="/",
         streams=(listener, sandbox.ruleset, 2),
+        outlives=True,
         inheritance=make_clean_inheritance(sandbox.confinement.variables, sandbox.home.parent),
-    ) as child:
-        child.wait()
+    ).detach()
 
 
-def become_copy(argument: str) -> None:
+def serve_as_copy(argument: str) -> None:
     """The entry point for `copy_server`. Its first two streams are the listening socket and the rules."""
-    name, folder, variables = json.loads(argument)
+    folder, variables = json.loads(argument)
     restrict_self(1)
-    os.dup2(2, 1)
     os.environ.clear()
     os.environ.update(variables)
     tempfile.tempdir = None
-    fork_daemon(name, os.dup(0), Path(folder), (), os.setsid)  # the clean server ends this process's group
+    listener = os.dup(0)
+    with Path(os.devnull).open() as devnull:
+        os.dup2(devnull.fileno(), 0)
+    run_server(listener, folder, ())

@@ -6,12 +6,15 @@ executes the command.
 
 from __future__ import annotations
 
+import json
 import os
 import socket
 import sys
 import tempfile
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
+from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
@@ -22,8 +25,9 @@ from ripieno.cluster.child_process_entry_points import make_python_command
 from ripieno.cluster.confinement.landlock import restrict_self
 from ripieno.cluster.confinement.rules import Confinement
 from ripieno.cluster.confinement.sandbox import open_sandbox
-from ripieno.cluster.forkserver.client import ForkServer
+from ripieno.cluster.forkserver.client import FORK_SERVER_ENV, ForkServer, Inheritance
 from ripieno.cluster.forkserver.server import name_process
+from ripieno.cluster.launchers.clean_fork_server import copy_server
 from ripieno.cluster.launchers.confined_members import ServiceRequest, listen_for_launchers
 from ripieno.cluster.launchers.launcher_service import serve_connection
 
@@ -49,13 +53,19 @@ def confine_this_process(
     cluster: str,
     read_secrets: Callable[[], Mapping[str, str]] = dict,
     clean_server: ForkServer | None = None,
-) -> None:
-    """Confine this process, which must have one thread, and replace its variables. Raises OSError.
+) -> socket.socket | None:
+    """Confine this process, which must have one thread, and replace its variables.
 
     Args:
         cluster: The address of the controller's Ray cluster, or "".
         read_secrets: Returns the further variables that the service needs. Only the child calls it.
-        clean_server: The fork server whose child this process is.
+        clean_server: The fork server whose child this process is. It inherits a confined copy in its place.
+
+    Returns:
+        A socket that keeps that copy alive.
+
+    Raises:
+        OSError, ForkServerUnavailable: This process must end.
     """
     tempfile.tempdir = None  # a fork server has its own
     with ExitStack() as stack:
@@ -68,12 +78,18 @@ def confine_this_process(
         variables["PYTHONPATH"] = os.pathsep.join([*sandbox.python_path, *start.path])
         if cluster:
             variables |= {"RAY_ADDRESS": cluster, **request.address.to_variables()}
+        held = None
+        if clean_server is not None:
+            own = ForkServer.new(clean_server.modules, clean_server.environment)
+            held = own.acquire(Inheritance(variables, fork=partial(copy_server, clean_server, sandbox, variables)))
+            variables[FORK_SERVER_ENV] = json.dumps(asdict(own))
         restrict_self(sandbox.ruleset)
         _warn_of_unusable_paths(start.confinement)
     os.environ.clear()
     os.environ.update(variables)
     tempfile.tempdir = None
     sys.path[:] = variables["PYTHONPATH"].split(os.pathsep)
+    return held
 
 
 def _warn_of_unusable_paths(confinement: Confinement) -> None:

@@ -6,14 +6,12 @@ import json
 import os
 import random
 import sys
-from dataclasses import asdict
 from pathlib import Path
 
 import msgspec
 
 from ripieno._shared.code_importer import follow_import_path
-from ripieno.cluster.forkserver.client import FORK_SERVER_ENV, ForkServer
-from ripieno.cluster.forkserver.server import name_process
+from ripieno.cluster.forkserver.client import ForkServer, ForkServerUnavailable
 from ripieno.cluster.launchers.confined_start import Start, confine_this_process
 from ripieno.cluster.log_streaming import redact_own_output
 from ripieno.cluster.node_memory.process_tags import TAG_VARIABLE
@@ -37,17 +35,17 @@ def confined_command(argument: str) -> None:
     """Confine this process, and then run a command. The standard input has the variables of its launcher service."""
     words, start, cluster = msgspec.json.decode(argument, type=tuple[list[str], Start, str])
     shared = ForkServer.get_inherited()
-    assert shared is not None
     tag = os.environ[TAG_VARIABLE]
     try:
-        confine_this_process(start, cluster, lambda: json.loads(os.pread(0, os.fstat(0).st_size, 0)), shared)
-    except OSError as error:
+        held = confine_this_process(start, cluster, lambda: json.loads(os.pread(0, os.fstat(0).st_size, 0)), shared)
+    except (OSError, ForkServerUnavailable) as error:
         sys.exit(f"error: the run cannot be confined: {error}")
     with Path(os.devnull).open() as devnull:
         os.dup2(devnull.fileno(), 0)
     follow_import_path()
-    # Its workers and its MLflow writer share the preloaded modules through a server that is confined too.
-    server = ForkServer.new(shared.modules, shared.environment)
-    os.environ.update({FORK_SERVER_ENV: json.dumps(asdict(server)), NAME_VARIABLE: server.name, TAG_VARIABLE: tag})
-    with server.start_from_this_process((), lambda: name_process("forkserver")):
+    own = ForkServer.get_inherited()
+    assert own is not None
+    assert held is not None
+    os.environ.update({NAME_VARIABLE: own.name, TAG_VARIABLE: tag})
+    with held:
         command(json.dumps(words))

@@ -21,6 +21,9 @@ from tests.controller.test_nodes import CODE
 
 # What released engines send and expect. Add new messages and calls, but never edit a line.
 REQUESTS = {
+    "confinement.rules:Confinement": "id home read write plain shared_read shared_write private hidden "
+    "variables images",
+    "launchers.confined_members:ConfinedRun": "confinement environment clean_server",
     "forkserver.client:ForkServer": "name modules environment",
     "launchers.launcher_interface:Member": "name entry argument needs environment needed hosts peer_entry restarts "
     "engine evictable independent grace_s defaults | is_aggregator borrows borrowed_gpu",

@@ -131,7 +131,8 @@ def test_a_merge_does_not_take_another_users_code(queue):
         return client.wait(client.submit(spec, name=name)), client.read(name)[0]
 
     assert start("carol", "source", "Tanh", train={"workers": 1, "epochs": 1})[0].status == "done"
-    merge = {"workers": 1, "sources": ["run:source"], "method": "ensemble"}
+    assert start("carol", "other", "Tanh", train={"workers": 1, "epochs": 2})[0].status == "done"
+    merge = {"workers": 1, "sources": ["run:source", "run:other"], "method": "ensemble"}
     refused, log = start("bob", "bobs", "ReLU", merge=merge)
     assert (refused.status, b"the code of carol" in log) == ("failed", False)
     assert b"model.safetensors" in log
