@@ -41,7 +41,7 @@ file_mounts:
 initialization_commands:
   - echo 'export RAY_AUTH_MODE=token PATH=$HOME/ripieno/.venv/bin:$PATH' >>~/.bashrc
 setup_commands:
-  - sudo apt-get -qq update && sudo apt-get -qq install --yes python3-venv
-  - python3 -m venv ~/ripieno/.venv
+  - sudo snap install --classic astral-uv    # Ubuntu 24.04 has an older Python
+  - uv venv --seed --allow-existing --python 3.14 ~/ripieno/.venv
   - ~/ripieno/.venv/bin/pip install --quiet --constraint ~/ripieno/constraints.txt ~/ripieno/dist/ripieno-*.whl boto3
 head_setup_commands: []
