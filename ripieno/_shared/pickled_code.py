@@ -7,7 +7,6 @@ import pickle
 import pickletools
 import re
 import types
-from dis import opmap
 from typing import Any
 
 PROBLEM = (
@@ -15,10 +14,8 @@ PROBLEM = (
     "use the run's earlier environment"
 )
 
-_FIRST_INSTRUCTIONS = {
-    opmap[name] for name in ("RESUME", "MAKE_CELL", "COPY_FREE_VARS", "RETURN_GENERATOR", "EXTENDED_ARG")
-}
-"""Every function begins with one of these, and their numbers differ between the versions."""
+_EARLIER_STARTS = frozenset((35, 62, 71, 75, 94, 135, 144, 149, 151))
+"""The first bytes of the functions of Python 3.11 to 3.13, which earlier releases ran on. None of 3.14 has one."""
 
 _BYTECODE, _NAME, _FREE_VARIABLES = 6, 11, 16  # among the arguments of `CodeType`
 _NUMBER = re.compile(r"BININT[12]?")
@@ -43,7 +40,7 @@ def has_foreign_code(data: bytes) -> bool:
     numbers = None  # since the latest start of a tuple
     for operation, value, _ in pickletools.genops(data) if b"CodeType" in data else ():
         if numbers == _BYTECODE and type(value) is bytes and value:
-            return value[0] not in _FIRST_INSTRUCTIONS
+            return value[0] in _EARLIER_STARTS
         if operation.name == "MARK":
             numbers = 0
         elif operation.name != "FRAME":
@@ -52,9 +49,9 @@ def has_foreign_code(data: bytes) -> bool:
 
 
 def _make_code(*arguments: Any) -> types.CodeType:
-    if arguments[_BYTECODE][0] in _FIRST_INSTRUCTIONS:
+    if arguments[_BYTECODE][0] not in _EARLIER_STARTS:
         return types.CodeType(*arguments)
     message = f"the function {arguments[_NAME]} {PROBLEM}"
-    module = compile(f"def unusable(*_, **__): raise RuntimeError({message!r})", "<pickle>", "exec")
-    (code,) = (constant for constant in module.co_consts if isinstance(constant, types.CodeType))
-    return code.replace(co_freevars=arguments[_FREE_VARIABLES])
+    defined: dict[str, types.FunctionType] = {}
+    exec(f"def unusable(*_, **__): raise RuntimeError({message!r})", defined)  # it can have no closure of its own
+    return defined["unusable"].__code__.replace(co_freevars=arguments[_FREE_VARIABLES])

@@ -41,5 +41,5 @@ def test_a_failed_start_gives_a_one_line_error_and_cleans_up(tmp_path: Path, mon
 
 def test_an_unsupported_ray_is_refused_with_both_versions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ray.__version__", "2.9.3")
-    with pytest.raises(ClusterError, match=r"2\.9\.3.*2\.53"), connect_to_ray(None):
+    with pytest.raises(ClusterError, match=r"2\.9\.3.*2\.55"), connect_to_ray(None):
         pass
