@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 from unittest.mock import patch
 
@@ -18,6 +18,9 @@ HEAD: Mapping[str, Any] = {"include_dashboard": False, "include_log_monitor": Fa
 ATTEMPTS = 3
 """Attempts to start a cluster. On a busy machine, Ray times out after 30 s."""
 
+_kept_nodes: list[Any] = []
+"""A child of `multiprocessing` clears the exit handlers. That would free an ended node, and crash in its GCS client."""
+
 
 class SmallCluster(Cluster):
     """A cluster whose head is a plain Ray node, and whose other nodes have no dashboard agent.
@@ -26,10 +29,10 @@ class SmallCluster(Cluster):
     """
 
     def add_node(self, *arguments: Any, **options: Any) -> Any:
-        if self.head_node is None:
-            return super().add_node(*arguments, **options)
-        with bare_nodes(runs_user_tasks=True):
-            return super().add_node(*arguments, **options)
+        with nullcontext() if self.head_node is None else bare_nodes(runs_user_tasks=True):
+            node = super().add_node(*arguments, **options)
+        _kept_nodes.append(node)
+        return node
 
 
 def without_api_server() -> Any:
