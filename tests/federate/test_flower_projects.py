@@ -286,10 +286,10 @@ def test_a_trial_that_repeats_its_rounds_stops_at_the_first_that_differs(monkeyp
     assert "repeating round 1 " in run_clients({"fault": "unseeded", "rounds": 4}, **options).reason
 
 
-def test_trials_that_write_to_one_absolute_path_are_reported(tmp_path):
+def test_trials_that_write_to_one_absolute_path_are_refused(tmp_path):
     outcome = run_clients({"state-folder": str(tmp_path / "state")}, aggregation=["flower", "fedavg"])
-    assert str(tmp_path / "state" / "0.txt") in join_warnings(outcome)
-    assert "0.txt" in (outcome.folder / "results" / "table.md").read_text()
+    assert outcome.outcome == "failed"
+    assert str(tmp_path / "state" / "0.txt") in outcome.reason
 
 
 def test_the_code_copy_of_a_project_leaves_out_its_siblings(project, tmp_path):
