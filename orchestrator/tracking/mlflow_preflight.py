@@ -208,7 +208,7 @@ def _query(uri: str, name: str) -> Sequence[Any]:
     """Return the ID, lifecycle stage and artifact location of the experiments with this name."""
     if uri.startswith(SQLITE):
         file = Path(uri.removeprefix(SQLITE).partition("?")[0]).resolve().as_uri()
-        with closing(sqlite3.connect(f"{file}?mode=ro", QUICK_S, uri=True)) as database:
+        with closing(sqlite3.connect(f"{file}?mode=ro", timeout=QUICK_S, uri=True)) as database:
             return database.execute(QUERY, {"name": name}).fetchall()
     if uri.startswith(DATABASES):
         import sqlalchemy

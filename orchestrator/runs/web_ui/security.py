@@ -26,7 +26,7 @@ from ripieno.orchestrator.runs.web_ui.run_data_cache import Source
 
 PLOTLY_STYLE_HASHES = (
     "'sha256-47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU='",  # an empty style element, to which Plotly adds rules
-    "'sha256-ji27qzEtxXZW+7dun6UwjHXJ18e6WAin1VvNtkzIE/o='",  # the styles of its bundled map library
+    "'sha256-+T/hjl2XrgJTzSRmeB5fsPRFBPiVBrjXputZE8EKXwg='",  # the styles of its bundled map library
 )
 """Hashes of the inline styles that Plotly inserts. No others are allowed."""
 
