@@ -13,6 +13,17 @@ from typing import NamedTuple
 from tests.support.ray_environment import make_ray_home
 
 ROOT = Path(__file__).parents[2]
+PIDFD_OPEN = """
+import ctypes, os
+
+def pidfd_open(pid, flags=0):
+    if (descriptor := ctypes.CDLL(None, use_errno=True).syscall(434, pid, flags)) < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
+
+vars(os).setdefault("pidfd_open", pidfd_open)
+"""
+"""The first releases need this call, which portable builds of Python lack."""
 
 
 class Release(NamedTuple):
@@ -32,6 +43,8 @@ def make_environment(folder: Path) -> Path:
     for library in Path(sysconfig.get_path("purelib")).iterdir():
         if "ripieno" not in library.name:
             (packages / library.name).symlink_to(library)
+    (packages / "pidfd_open.py").write_text(PIDFD_OPEN)
+    (packages / "pidfd_open.pth").write_text("import pidfd_open\n")
     # Journals may record sys.path, so the standard library needs a neutral path too.
     standard = Path(sysconfig.get_path("stdlib"))
     copy = folder.parent / "python" / standard.relative_to(sys.base_prefix)
