@@ -17,7 +17,7 @@ HEADER = """\
 """
 QUICK = "quick"
 
-DAYS = 14
+DAYS = 28
 PROCESSES = 3
 """Tests run in so many processes, and are measured so. One that is marked `alone` takes the place of all."""
 
