@@ -42,7 +42,7 @@ WRAPPER_MODULES = (
     "torch.autograd.graph",  # DDP's reducer has no Python frame of its own
     "deepspeed.runtime",
 )
-TRANSPARENT_PACKAGES = ("torch", "deepspeed", "typing_extensions", "contextlib")
+TRANSPARENT_PACKAGES = ("torch", "deepspeed", "typing_extensions", "_py_warnings", "contextlib")
 
 
 class Collective(NamedTuple):
