@@ -55,6 +55,7 @@ def build_environment(node: RayNode, head: HeadAccess, folder: Path) -> dict[str
     variables = {**inherited, **head.variables}
     if any(map(MLFLOW_CHOICES.fullmatch, node.job.options["runtime_env"].get("env_vars") or ())):
         variables = {name: value for name, value in variables.items() if not MLFLOW_CHOICES.fullmatch(name)}
+    variables.setdefault("RAY_DASHBOARD_SUBPROCESS_MODULE_WAIT_READY_TIMEOUT", "300")  # 30 s fail on a busy node
     variables.setdefault("RAY_JOB_STOP_WAIT_TIME_S", str(max(1, int(node.grace_s - STOP_MARGIN_S))))
     variables |= {
         "PATH": f"{_write_ray_wrapper(folder)}{os.pathsep}{variables['PATH']}",
