@@ -253,7 +253,7 @@ REJECTED = {
     ),
     "random numbers": ("DASH", "Gravity", "Kron"),
     r"eval\(\)": ("SPlus", "ScheduleFreeAdamW", "ScheduleFreeRAdam", "ScheduleFreeSGD"),
-    "closure": ("AliG", "BSAM", "LBFGS"),
+    "closure": ("AliG", "BSAM", "LBFGS", "SSAM"),
     "second derivatives": ("AdaHessian", "SophiaH"),
     "takes a model": ("AdaLOMO", "AdamMini", "LOMO", "WSAM"),
     "process group": ("DeMo", "DistributedMuon"),
