@@ -95,10 +95,10 @@ def connect(url: str, *, autocommit: bool = False) -> Engine:
         uses_libpq = parsed.get_driver_name().startswith("psycopg")
         options = {"isolation_level": "AUTOCOMMIT", "pool_size": 20} if autocommit else {"pool_pre_ping": True}
         engine = create_engine(url, connect_args=defaults if uses_libpq else {}, **options)
-    except (ArgumentError, NoSuchModuleError, ModuleNotFoundError) as error:
+    except (NoSuchModuleError, ModuleNotFoundError) as error:
         raise DatabaseInvalid(str(error)) from None
-    except ValueError:  # its message may quote the password
-        raise DatabaseInvalid("the port is not a number, or the password is not percent-encoded") from None
+    except ArgumentError, ValueError:  # their messages may quote the password
+        raise DatabaseInvalid("it is malformed, or the password is not percent-encoded") from None
     event.listen(engine, "connect", _configure_session)
     return engine
 
