@@ -118,6 +118,9 @@ def test_a_run_prefix_never_resolves_to_another_users_run(controlled, users):
 def test_mlflows_database_is_never_among_uploaded_code(controlled, users):
     with pytest.raises(Refused, match=r"tracking\.uri"):
         users["ann"].submit(SPEC, overrides=["tracking.uri=sqlite:///mlflow.db"])
+    with pytest.raises(Refused, match="write_paths"):
+        users["ann"].submit(SPEC, overrides=["tracking.uri=sqlite:////data/mlflow.db"])
+    controlled.client.set_policy({"isolation": {"write_paths": ["/data"]}})
     users["ann"].submit(SPEC, overrides=["tracking.uri=sqlite:////data/mlflow.db"])
     with pytest.raises(Refused, match="reserved"):
         users["ann"].submit(SPEC, name="mlartifacts")
