@@ -6,6 +6,7 @@ import io
 import re
 import sys
 import zlib
+from _thread import allocate_lock
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from importlib import import_module
@@ -18,6 +19,13 @@ from ripieno._shared.pickled_code import Unpickler
 from ripieno.orchestrator.search.trials.ray_in_trials import list_ray_types, reduce_ray_object
 
 CLASS_ID = re.compile("[0-9a-f]{32}")
+SAMPLER_LOCK = "_thread_lock"
+"""The attribute that keeps the genetic samplers of Optuna 5.1 from being pickled."""
+
+
+class _NewLock:
+    def __reduce__(self) -> tuple[Any, ...]:
+        return allocate_lock, ()
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -32,6 +40,9 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         is_lazy = issubclass(type(obj), ModuleType) and type(obj) is not ModuleType
         if is_lazy and sys.modules.get(name := obj.__name__) is obj:
             return import_module, (name,)
+        samplers = sys.modules.get("optuna.samplers")
+        if issubclass(type(obj), getattr(samplers, "BaseGASampler", ())) and SAMPLER_LOCK in vars(obj):
+            return object.__new__, (type(obj),), {**obj.__getstate__(), SAMPLER_LOCK: _NewLock()}
         return super().reducer_override(obj)
 
 

@@ -82,7 +82,7 @@ class LocalStudy:
             return load_text(state)  # type: ignore[no-any-return]
         if given is None:
             return _make_named_sampler(described["sampler"], described["seed"], is_steady=not self._sequence)
-        sampler = copy.deepcopy(given.sampler)
+        sampler: BaseSampler = load_text(dump_text(given.sampler))
         if not self._sequence["is_unbroken"]:
             sampler.reseed_rng()
         return sampler
