@@ -17,11 +17,11 @@ SLOW = frozenset({"slow"})
 
 
 def draw_suite(seed):
-    """Return the cases of 600 functions in 60 files, and durations that lack one function in twenty."""
+    """Return the cases of 1,200 functions in 120 files, and durations that lack one function in twenty."""
     random = Random(seed)
     cases, lines = [], []
-    for number in range(600):
-        function = f"tests/{PACKAGES[number // 50]}/test_{number // 10}.py::test_{number}"
+    for number in range(1200):
+        function = f"tests/{PACKAGES[number // 100]}/test_{number // 10}.py::test_{number}"
         count = random.choice([1, 1, 2, 5, 30])
         cases += [Case(f"{function}[{index}]", SLOW) for index in range(count)]
         if number % 20:
