@@ -1,4 +1,4 @@
-"""What a confined run may reach, and the Landlock rules for that on this host.
+"""The permissions of a confined run, and their Landlock rules on this host.
 
 A run reads everything but the hidden paths, and writes only where that is granted. A rule covers all that is below its
 path, so a folder that contains a hidden path is granted entry by entry.

@@ -69,7 +69,8 @@ def open_sandbox(confinement: Confinement) -> Iterator[Sandbox]:
         OSError: A folder cannot be made, or this host cannot confine.
     """
     name = f"{PREFIX}{confinement.id}"
-    sockets, temporary, home = Path("/tmp", name), Path(gettempdir(), name), _make_home(Path(confinement.home))
+    sockets, temporary = Path("/tmp", name), Path(gettempdir(), name)
+    home = _make_home(Path(confinement.home))
     with ExitStack() as stack:
         for folder in {sockets, temporary}:
             stack.enter_context(_hold_folder(folder))

@@ -62,7 +62,7 @@ class ChildEnded(Exception):
 
 
 class Inheritance(NamedTuple):
-    """What a fork server and its children take from the process that asks for them.
+    """The environment and start-up hooks of a fork server and its children.
 
     Attributes:
         variables: Their environment, with PYTHONPATH.

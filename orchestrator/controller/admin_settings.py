@@ -88,7 +88,7 @@ class Webhook(Section):
 
 
 class Isolation(Section):
-    """What the runs of users below the operator's role may reach, besides their own folders and shared data.
+    """The permissions of confined runs, besides their own folders and shared data.
 
     Attributes:
         read_paths, write_paths: Further paths. `{user}` stands for the name of the run's user.

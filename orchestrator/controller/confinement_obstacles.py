@@ -50,7 +50,9 @@ class ConfinementObstacles:
     """
 
     def __init__(self, queue: Queue, cluster: ClusterTrials | None = None, warm_up: WarmUp | None = None) -> None:
-        self._users, self._cluster, self._warm_up = UserStore(queue), cluster, warm_up
+        self._users = UserStore(queue)
+        self._cluster = cluster
+        self._warm_up = warm_up
         self._policy = Isolation()
         self._trials: dict[str, _Trial] = {}  # by Ray's ID
         self._open_s: float | None = 0.0  # when the cluster was last found without a token; None if it has one

@@ -18,7 +18,7 @@ from ripieno.orchestrator.engine.storage.mlflow_uris import OWN_DATABASE_FOLDER,
 
 
 class StorePaths(NamedTuple):
-    """What a run needs to write to; see `Confinement`."""
+    """The writable paths of a store; see `Confinement`."""
 
     write: Sequence[Path] = ()
     plain: Sequence[Path] = ()

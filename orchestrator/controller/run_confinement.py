@@ -53,7 +53,7 @@ HINTS = {
         "further path under isolation.read_paths or isolation.write_paths in the policy"
     ),
 }
-"""What to tell the owner of a failed run whose output ends with one of these signs."""
+"""The hint for a failed run, by the error messages at the end of its output."""
 
 HINT_START = "The run is confined"
 
