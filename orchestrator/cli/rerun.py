@@ -18,6 +18,7 @@ import msgspec
 from ripieno.cluster.text_sanitizing import HIDDEN, sanitize_cell
 from ripieno.orchestrator.engine.storage.withheld_values import iter_strings
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.records.stored_specs import upgrade
 from ripieno.orchestrator.runs.location.entry_points import RERUN, Call
 from ripieno.orchestrator.runs.preflight.locate_spec import locate_spec
 from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
@@ -26,7 +27,6 @@ from ripieno.orchestrator.runtime.models.model_reference_resolution import query
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 from ripieno.orchestrator.runtime.user_code.kept_code import name_files
 from ripieno.orchestrator.spec.shared_sections import Tracking
-from ripieno.orchestrator.spec.stored_spec_loading import upgrade
 from ripieno.orchestrator.tracking.code_record import PACKAGES, RECORD, SOURCES, CodeRecord, list_packages
 
 PLACE_KEYS = ("state", "storage", "schedule")

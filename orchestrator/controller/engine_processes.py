@@ -56,6 +56,7 @@ from ripieno.orchestrator.engine.storage.run_lookup import list_run_folders
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, write_durably
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.errors import JournalDamaged
+from ripieno.orchestrator.records.stored_specs import upgrade
 from ripieno.orchestrator.runs.client.credentials_file import FILE
 from ripieno.orchestrator.runs.client.run_status import Status
 from ripieno.orchestrator.runs.replay.run_status import find_engine, is_held_elsewhere
@@ -74,7 +75,6 @@ from ripieno.orchestrator.runtime.workers.start_report import (
     save_start_report,
 )
 from ripieno.orchestrator.scripts.ray_jobs.job_report import get_report_path
-from ripieno.orchestrator.spec.stored_spec_loading import upgrade
 from ripieno.orchestrator.tracking.params_and_tags import encode_queue_tags
 
 STARTED_S = 0.02  # tolerance when comparing process creation times

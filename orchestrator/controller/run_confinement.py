@@ -33,13 +33,13 @@ from ripieno.orchestrator.engine.storage.private_working_directory import ARCHIV
 from ripieno.orchestrator.engine.storage.run_folder import RUN_NAME_PATTERN, STAGE_NAME_PATTERN, RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import OTHERS_VARIABLE, VISIBLE_VARIABLE, NoSuchRun, find_run
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files
+from ripieno.orchestrator.records.stored_specs import parse_stored
 from ripieno.orchestrator.runs.client.credentials_file import FILE, Access, ControllerUnreachable
 from ripieno.orchestrator.runs.client.errors import Refused
 from ripieno.orchestrator.runs.client.script_access import make_script_token
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
 from ripieno.orchestrator.spec.run_references import list_references
-from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 
 HOMES = "homes"
 SQLITE_SUFFIXES = ("", "-wal", "-shm", "-journal")

@@ -7,9 +7,9 @@ from functools import lru_cache
 
 from ripieno.orchestrator.controller.run_queue import Entry
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.records.stored_specs import parse_stored
 from ripieno.orchestrator.runs.verb_registry import build_profile
 from ripieno.orchestrator.runtime.verb.run_profile import RunProfile
-from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 
 MAX_CACHED = 20_000
 """More than the runs that an account may queue by default, since parsing a spec takes about a millisecond."""

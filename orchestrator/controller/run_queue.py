@@ -655,7 +655,8 @@ def is_same_spec(first: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
     That is `behavior`, which an upgrade raises, and a registry that only one of two shells exported.
     """
     specs: list[dict[str, Any]] = [
-        {**spec, "behavior": None, "tracking": dict(spec.get("tracking") or {})} for spec in (first, other)
+        {**spec, "behavior": None, "format": None, "tracking": dict(spec.get("tracking") or {})}
+        for spec in (first, other)
     ]
     if not all("registry_uri" in spec["tracking"] for spec in specs):
         for spec in specs:

@@ -46,12 +46,12 @@ from ripieno.orchestrator.controller.run_submission import (
 from ripieno.orchestrator.controller.uploaded_code_store import Packages
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.records.stored_specs import upgrade
 from ripieno.orchestrator.runs.client.errors import Refused
 from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES
 from ripieno.orchestrator.runs.preflight.resume_overrides import apply_resume_overrides
 from ripieno.orchestrator.runtime.environment.secrets import read_secrets
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.stored_spec_loading import upgrade
 from ripieno.orchestrator.spec.validation.secret_rules import validate_secrets
 from ripieno.protos import controller_pb2 as pb
 

@@ -13,8 +13,8 @@ import msgspec
 
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.records.stored_specs import read_stored
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 from ripieno.trainers.weights.model_description import read_privacy_record
 from ripieno.trainers.weights.privacy_loss_metadata import Ledger, PrivacyEvent, PrivacyRecord
 

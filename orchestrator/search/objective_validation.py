@@ -44,7 +44,7 @@ METHOD: Keys = ("search", "method")
 # fmt: off
 SPEC_KEYS = frozenset((
     "search", "resources", "schedule", "tracking", "state", "storage", "keep_journal", "seed", "threads", "times",
-    "inject", "environment", "callbacks", "behavior",
+    "inject", "environment", "callbacks", "behavior", "format",
 ))
 SEARCH_KEYS = frozenset((
     "objective", "command", "space", "constraints", "method", "metric", "mode", "objectives", "trials", "epochs",

@@ -6,6 +6,7 @@ options of every verb that trains.
 
 from ripieno.orchestrator.spec.federate_section import Federate
 from ripieno.orchestrator.spec.federated_server_section import Serve
+from ripieno.orchestrator.spec.field_validation import load
 from ripieno.orchestrator.spec.json_schema_lookup import json_schema
 from ripieno.orchestrator.spec.merge_section import Merge
 from ripieno.orchestrator.spec.predict_section import Predict
@@ -25,7 +26,6 @@ from ripieno.orchestrator.spec.shared_sections import (
     Tracking,
     VerbSection,
 )
-from ripieno.orchestrator.spec.stored_spec_loading import load
 from ripieno.orchestrator.spec.top_level_schema import SECTIONS, VERBS, Spec, Stage
 from ripieno.orchestrator.spec.train_section import Train
 from ripieno.orchestrator.spec.validation_errors import Problem, SpecInvalid

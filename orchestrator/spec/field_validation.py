@@ -7,6 +7,7 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from itertools import pairwise
 from math import isfinite
+from pathlib import Path
 from typing import Any
 
 from pydantic import ValidationError
@@ -23,7 +24,7 @@ from ripieno.orchestrator.spec.json_schema_lookup import (
 )
 from ripieno.orchestrator.spec.top_level_schema import VERBS, Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Problem, SpecInvalid, format_keys, format_value
-from ripieno.orchestrator.spec.yaml_loading import MAX_DEPTH, Source
+from ripieno.orchestrator.spec.yaml_loading import MAX_DEPTH, Source, read_file
 from ripieno.orchestrator.text_formatting import did_you_mean, format_suggestion
 from ripieno.trainers.yaml_reader import MAX_VALUES
 
@@ -272,3 +273,15 @@ def _describe_error(keys: Keys, error: ErrorDetails, data: Any) -> tuple[Keys, s
 def _is_key_error(keys: Keys, kind: str) -> bool:
     """Return whether an error concerns the key of a one-key mapping, not its value."""
     return len(keys) == 2 or (len(keys) == 3 and kind in ("missing", "extra_forbidden"))
+
+
+def load(file: Path) -> Spec:
+    """Load a spec file, checking single values but nothing that it names outside.
+
+    Raises:
+        SpecInvalid: The file is damaged, or of a newer format.
+    """
+    spec, broken = validate_fields(read_file(file))
+    if broken:
+        raise SpecInvalid(broken)
+    return spec

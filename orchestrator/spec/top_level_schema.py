@@ -18,6 +18,7 @@ from pydantic.json_schema import SkipJsonSchema
 
 from ripieno._shared import behaviors
 from ripieno._shared.behaviors import BEHAVIOR as BEHAVIOR
+from ripieno._shared.run_format import FORMAT
 from ripieno.orchestrator.spec.compress_section import Compress
 from ripieno.orchestrator.spec.distributed_backend_options import Trainer, count_ranks
 from ripieno.orchestrator.spec.environment_section import Environment
@@ -298,6 +299,7 @@ class Spec(OneVerb):
     inject: Inject = Field(default=Inject(), description="fault injection, for demonstrations")
     held_out: SkipJsonSchema[HeldOut] = Field(default=HeldOut(), exclude_if=HeldOut.is_default)  # from the checks
     behavior: SkipJsonSchema[int] = Field(default=BEHAVIOR, ge=1, le=BEHAVIOR)  # recorded by Ripieno, not by users
+    format: SkipJsonSchema[int] = Field(default=FORMAT, ge=FORMAT, le=FORMAT)  # recorded by Ripieno, not by users
     _first_resources: Resources | None = None  # set if a resume changed `resources`
     _memory_overrides: tuple[MemoryOverrides, ...] = ()  # by stage, if a resume changed any
 

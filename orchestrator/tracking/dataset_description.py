@@ -37,6 +37,7 @@ from ripieno.orchestrator.engine.storage.user_logged_data import read_stamps
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.errors import RipienoError
+from ripieno.orchestrator.records.stored_specs import parse_stored
 from ripieno.orchestrator.runtime.models.previous_stage_artifacts import load_stored_previous, load_task_with_previous
 from ripieno.orchestrator.runtime.result_files.final_results_payload import FinalRecord
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
@@ -49,7 +50,6 @@ from ripieno.orchestrator.runtime.workers.file_digests import (
 from ripieno.orchestrator.runtime.workers.model_loading import open_previous
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
-from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.tracking.dataset_record import (
     DataProfile,
     DatasetRecord,

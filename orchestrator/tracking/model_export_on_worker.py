@@ -22,9 +22,9 @@ from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.errors import NoPlace
+from ripieno.orchestrator.records.stored_specs import parse_stored
 from ripieno.orchestrator.runtime.result_files.final_results_payload import ModelFiles
 from ripieno.orchestrator.runtime.workers.rpc_serialization import import_function, name_function
-from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.tracking.mlflow_destination import EXPORT_CLUSTER_VARIABLE
 
 WriteFlavor: TypeAlias = Callable[[ModelFiles, Sequence[str], Path, LoggedModel], None]

@@ -13,6 +13,7 @@ from ripieno._shared.warning_kinds import Warn, WarningText, make_declared_row
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.engine.core.messages import AGGREGATOR, WORKER, Json, Late, Model
 from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
+from ripieno.orchestrator.records.stored_specs import parse_stored
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.runtime.strategy.batch_assignment import count_blocks_per_epoch
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
@@ -28,7 +29,6 @@ from ripieno.orchestrator.spec.gradient_exchange_selection import (
     find_collective_option,
     has_single_worker,
 )
-from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.spec.train_section import MAX_EPOCHS
 from ripieno.orchestrator.text_formatting import format_amount, format_count
 from ripieno.orchestrator.train.backup_workers.dynamic_backup_workers import Dynamic

@@ -457,6 +457,7 @@ MOVED = {
     "ripieno.orchestrator.sites.site_process": "ripieno.orchestrator.federate.sites.site_process",
     "ripieno.orchestrator.sites.site_records": "ripieno.orchestrator.federate.sites.site_records",
     "ripieno.orchestrator.sites.site_task": "ripieno.orchestrator.federate.sites.site_task",
+    "ripieno.orchestrator.spec.stored_spec_loading": "ripieno.orchestrator.records.stored_specs",
     "ripieno.orchestrator.storage": "ripieno.orchestrator.engine.storage",
     "ripieno.orchestrator.storage.checkpoint_folders": "ripieno.orchestrator.engine.storage.checkpoint_folders",
     "ripieno.orchestrator.storage.code_copies": "ripieno.orchestrator.engine.storage.code_copies",

@@ -14,9 +14,9 @@ import ripieno as api
 from ripieno._shared.uri_detection import describe_uri
 from ripieno.data import ArrowData, read_table
 from ripieno.errors import BadInput, DataInvalid, SpecInvalid
+from ripieno.orchestrator.records.stored_specs import read_stored
 from ripieno.orchestrator.runs.preflight.resume_overrides import override_resources
 from ripieno.orchestrator.runs.preflight.validate_spec import check, check_statically
-from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 from tests.cli.test_commands import ripieno
 from tests.cli.test_completion_and_help import COMMANDS
 

@@ -15,8 +15,7 @@ from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.runtime.workers.resource_reservations import list_initial_resources
-from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.spec.stored_spec_loading import load
+from ripieno.orchestrator.spec import Spec, SpecInvalid, load
 from tests.fuzz.spec_mutations import make_mutant
 
 TIME_LIMIT_S = 30  # CPU time

@@ -5,12 +5,12 @@ from statistics import median
 
 import pytest
 
+from ripieno.orchestrator.records.stored_specs import parse_stored, restore_search_defaults
 from ripieno.orchestrator.runs.from_python.script_call_identity import identify_call
 from ripieno.orchestrator.runs.lifecycle.existing_run_detection import SpecMismatch, find_existing_run
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.search.verb_definition import build_searcher
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.stored_spec_loading import parse_stored, restore_search_defaults
 from tests.support.digits_runs import open_inline_pool
 
 TASK = "tests.support.digits_task:Digits"

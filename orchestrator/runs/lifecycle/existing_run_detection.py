@@ -15,6 +15,7 @@ from ripieno.orchestrator.engine.journal.lock import JournalLock
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import BadInput, JournalDamaged, ValueStoreFull, describe_recovery
+from ripieno.orchestrator.records.stored_specs import restore_search_defaults
 from ripieno.orchestrator.runs.lifecycle.last_run_lookup import resolve_last
 from ripieno.orchestrator.runs.preflight.resume_overrides import may_change
 from ripieno.orchestrator.runs.replay.run_diff import diff_json
@@ -25,7 +26,6 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.federate_section import EARLIER_AGGREGATION
 from ripieno.orchestrator.spec.merge_section import Merge
 from ripieno.orchestrator.spec.search_section import DEFAULT_TRIALS, MAX_TRIALS
-from ripieno.orchestrator.spec.stored_spec_loading import restore_search_defaults
 
 MAX_KEYS_SHOWN = 5
 """Maximum number of differing spec keys listed in an error."""

@@ -14,6 +14,7 @@ from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.engine.storage.withheld_values import hide_values
+from ripieno.orchestrator.records.stored_specs import parse_stored
 from ripieno.orchestrator.runs.lifecycle.existing_run_detection import clean_up_failed_start
 from ripieno.orchestrator.runs.lifecycle.final_status_reporting import TRACKER_TIMEOUT_S
 from ripieno.orchestrator.runs.lifecycle.last_run_lookup import resolve_last
@@ -39,7 +40,6 @@ from ripieno.orchestrator.runtime.user_code.working_directory import use_origina
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import find_model_stage, list_stage_names, resolve_stage
 from ripieno.orchestrator.spec.shared_sections import Resources
-from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.tracking import FinalRecord, ParentRun, Tracker, load_final
 from ripieno.orchestrator.tracking.failure_tags import FAILURE_TAGS
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination

@@ -31,6 +31,7 @@ from ripieno.orchestrator.engine.worker_pools.in_process_pool import DebugPool
 from ripieno.orchestrator.engine.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.engine.worker_pools.worker_demand import DemandPublisher
 from ripieno.orchestrator.errors import DataChanged, JournalDamaged, NoPlace, RunFailed
+from ripieno.orchestrator.records.stored_specs import parse_stored
 from ripieno.orchestrator.runs.lifecycle.advisor_attachment import attach_advisor
 from ripieno.orchestrator.runs.lifecycle.callback_runner import CallbackRunner
 from ripieno.orchestrator.runs.lifecycle.checkpoint_freeing import (
@@ -118,7 +119,6 @@ from ripieno.orchestrator.search.task_trial_runs import record_validations
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.memory_overrides import MemoryOverrides, with_memory_overrides
 from ripieno.orchestrator.spec.shared_sections import Resources
-from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.tracking import FinalRecord, Tracker, load_final
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
 from ripieno.trainers.tasks.source_code_hashes import hash_sources

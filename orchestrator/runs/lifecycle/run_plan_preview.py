@@ -20,6 +20,7 @@ from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.errors import NoPlace, RunFailed
 from ripieno.orchestrator.merge.streaming_merge_plan import build_merge_plan
+from ripieno.orchestrator.records.stored_specs import parse_stored
 from ripieno.orchestrator.runs.preflight.check_cluster_capacity import require_capacity
 from ripieno.orchestrator.runs.preflight.memory_estimate import estimate_memory
 from ripieno.orchestrator.runs.verb_registry import get_verb
@@ -31,7 +32,6 @@ from ripieno.orchestrator.runtime.workers.resource_reservations import list_init
 from ripieno.orchestrator.runtime.workers.temporary_worker import launch_single_worker, needs_worker
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import resolve_stage
-from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking
 from ripieno.trainers.merging import describe_bytes
 

@@ -12,8 +12,8 @@ from ripieno.orchestrator.engine.storage.mlflow_uris import make_absolute
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import find_run
 from ripieno.orchestrator.errors import RipienoError
+from ripieno.orchestrator.records.stored_specs import read_stored
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 
 
 class SourceLocation(NamedTuple):

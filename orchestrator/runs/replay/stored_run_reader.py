@@ -24,11 +24,11 @@ from ripieno.orchestrator.engine.storage.withheld_values import (
     save_withheld,
 )
 from ripieno.orchestrator.errors import JournalDamaged, UnsupportedRelease
+from ripieno.orchestrator.records.stored_specs import NewerFormat, parse_stored
 from ripieno.orchestrator.runs.compat.first_release_journal import complete_start_record
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.environment_section import Environment
 from ripieno.orchestrator.spec.multi_stage_specs import find_model_stage, list_stage_names
-from ripieno.orchestrator.spec.stored_spec_loading import NewerBehavior, parse_stored
 
 
 class RecordedRun(NamedTuple):
@@ -87,7 +87,7 @@ def read_run(folder: Path) -> RecordedRun:
     try:
         spec = parse_stored(started.spec)
         _ = spec.verb  # raises if the spec has no verb
-    except NewerBehavior as newer:
+    except NewerFormat as newer:
         raise UnsupportedRelease(files.run, str(newer)) from None
     except ValueError as error:
         reason = " ".join(str(error).split())

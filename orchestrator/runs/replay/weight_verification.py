@@ -29,6 +29,7 @@ from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute
 from ripieno.orchestrator.errors import NoPlace, RipienoError
 from ripieno.orchestrator.merge.predict.batch_inference import Prediction
 from ripieno.orchestrator.merge.streaming_merge_plan import build_merge_plan, compute_merge_digest
+from ripieno.orchestrator.records.stored_specs import parse_stored
 from ripieno.orchestrator.runs.location.decision import find_command_cluster
 from ripieno.orchestrator.runs.replay.dataset_change_detection import find_changed_splits
 from ripieno.orchestrator.runs.replay.journal_replay import ReplayCheck, build_replay_core, register_checksums
@@ -48,7 +49,6 @@ from ripieno.orchestrator.runtime.workers.python_hash_seed import ensure_hash_se
 from ripieno.orchestrator.runtime.workers.worker_process_setup import GPU
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
-from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.trainers import find_changed_sources, fingerprint
 from ripieno.trainers.devices import find_accelerator, get_device_name
 from ripieno.trainers.dry_run import describe_user_error

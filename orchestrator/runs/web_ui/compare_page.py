@@ -10,6 +10,7 @@ from math import isfinite
 from typing import Any
 
 from ripieno.orchestrator.errors import RipienoError
+from ripieno.orchestrator.records.stored_specs import parse_stored
 from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import SINGLE_MODEL_VERBS, chart_learning
 from ripieno.orchestrator.runs.web_ui.blocks import Cell, Header, Heading, Link, Notice, PageContent, Table
 from ripieno.orchestrator.runs.web_ui.page_url import PageUrl, RunUnavailable, link_run
@@ -17,7 +18,6 @@ from ripieno.orchestrator.runs.web_ui.run_data_cache import READ_S, Source
 from ripieno.orchestrator.runs.web_ui.run_index import RunRecord, find_metric_direction
 from ripieno.orchestrator.runs.web_ui.tables import format_value
 from ripieno.orchestrator.runtime.result_files.chart_types import PALETTE, Chart
-from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.text_formatting import format_duration, rank_metric
 
 MAX_RUNS = len(PALETTE)

@@ -13,9 +13,9 @@ from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import find_run
 from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.records.stored_specs import read_stored
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.held_out_section import TrainedSamples
-from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 
 _RECORD = TypeAdapter(list[TrainedSamples])
 

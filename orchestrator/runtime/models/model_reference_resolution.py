@@ -23,6 +23,7 @@ from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import NoSuchRun, find_run, is_another_users, list_state_entries
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.records.stored_specs import read_stored
 from ripieno.orchestrator.runtime.models.cache_folder import hash_values, open_cache
 from ripieno.orchestrator.runtime.models.model_cache import Extraction, extract_weights
 from ripieno.orchestrator.runtime.models.stored_trials import read_search_spec, read_stored_trials
@@ -32,7 +33,6 @@ from ripieno.orchestrator.runtime.models.trial_labels import mark_labels, read_o
 from ripieno.orchestrator.runtime.summary.model_hash_verification import ModelFileChanged, verify_model_file
 from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.spec.search_section import Search
-from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 from ripieno.trainers import TrainersError
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.merging import Source, open_source

@@ -12,11 +12,11 @@ import msgspec
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.trial_log import TrialUpdate, read_trial_log
 from ripieno.orchestrator.engine.storage.withheld_values import load_spec
+from ripieno.orchestrator.records.stored_specs import parse_stored
 from ripieno.orchestrator.runtime.models.trial_table_rows import TRIALS, TrialRow, build_trial_table
 from ripieno.orchestrator.runtime.summary.model_hash_verification import read_end_record
 from ripieno.orchestrator.runtime.verb_operations import RECOVER_TRIAL_LOG
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -26,11 +26,11 @@ from ripieno.orchestrator.engine.storage.tune_records import (
 from ripieno.orchestrator.engine.storage.uris import is_object_store, join_uri
 from ripieno.orchestrator.engine.tensor_store.saved_checkpoints import CheckpointReplaced, copy_saved_checkpoint
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.records.stored_specs import read_stored
 from ripieno.orchestrator.runtime.models.cache_folder import hash_values, open_cache
 from ripieno.orchestrator.runtime.models.stored_trials import StoredTrials, read_search_spec, read_stored_trials
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.search_section import Search
-from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 
 ATTEMPTS = 5
 RETRY_S = 0.2

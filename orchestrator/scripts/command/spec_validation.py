@@ -24,6 +24,7 @@ USED_KEYS = {
     "threads",
     "times",
     "behavior",
+    "format",
 }
 UNUSED_KEYS = (*(key for key in Spec.model_fields if key not in USED_KEYS), "times.hard_deadline_s", "times.snapshot_s")
 """Keys that have no meaning for a command."""

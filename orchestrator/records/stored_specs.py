@@ -6,23 +6,37 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from ripieno._shared.behaviors import BEHAVIOR, FIRST_BEHAVIOR
+from ripieno._shared.behaviors import FIRST_BEHAVIOR
+from ripieno._shared.run_format import FORMAT
 from ripieno.orchestrator.engine.storage.withheld_values import load_spec
-from ripieno.orchestrator.spec.field_validation import validate_fields
+from ripieno.orchestrator.records.migrations.stored_specs import find_format
 from ripieno.orchestrator.spec.search_section import EARLIER_DEFAULT_METHOD, Method
 from ripieno.orchestrator.spec.top_level_schema import Spec
-from ripieno.orchestrator.spec.validation_errors import SpecInvalid
-from ripieno.orchestrator.spec.yaml_loading import read_file
 
 
-class NewerBehavior(ValueError):
-    """A stored spec has a behavior version that only a newer release knows."""
+class NewerFormat(ValueError):
+    """A stored spec has a format that only a newer release knows."""
 
     def __str__(self) -> str:
         return (
-            f"the run was written by a newer Ripieno (behavior version {self.args[0]}; this release supports up to "
-            f"{BEHAVIOR}). Upgrade Ripieno to open the run"
+            f"the run was written by a newer Ripieno (format {self.args[0]}; this release supports up to "
+            f"{FORMAT}). Upgrade Ripieno to open the run"
         )
+
+
+def read_format(stored_spec: Mapping[str, Any]) -> int:
+    """Return the format of a spec as it was stored, and thus of its run.
+
+    Raises:
+        NewerFormat: A newer release wrote it.
+        ValueError: The number is damaged.
+    """
+    number = find_format(stored_spec)
+    if type(number) is not int or number < 1:
+        raise ValueError(f"the spec's format is {number!r}, but must be a positive integer")
+    if number > FORMAT:
+        raise NewerFormat(number)
+    return number
 
 
 def upgrade(stored: Mapping[str, Any]) -> dict[str, Any]:
@@ -34,15 +48,13 @@ def parse_stored(stored: object) -> Spec:
     """Parse a spec that was stored as plain data.
 
     Raises:
-        NewerBehavior: A newer release wrote it.
+        NewerFormat: A newer release wrote it.
         ValueError: It is damaged.
     """
     if not isinstance(stored, Mapping):
         raise ValueError("a spec must be a mapping")
-    data = upgrade(stored)
-    if isinstance(data["behavior"], int) and data["behavior"] > BEHAVIOR:
-        raise NewerBehavior(data["behavior"])
-    return Spec.model_validate(data)
+    read_format(stored)
+    return Spec.model_validate(upgrade(stored))
 
 
 def restore_search_defaults(spec: Spec) -> Spec:
@@ -69,15 +81,3 @@ def read_stored(file: Path) -> Spec:
         ValueError: See `parse_stored`.
     """
     return parse_stored(load_spec(file))
-
-
-def load(file: Path) -> Spec:
-    """Load a spec file, checking single values but nothing that it names outside.
-
-    Raises:
-        SpecInvalid: The file is damaged, or of another version.
-    """
-    spec, broken = validate_fields(read_file(file))
-    if broken:
-        raise SpecInvalid(broken)
-    return spec
