@@ -142,7 +142,10 @@ def ray_cluster() -> Iterator[str]:
 @pytest.fixture
 def accepts_chance(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let an AutoHAS search succeed at chance level, for tests of other matters whose models learn nothing in time."""
-    monkeypatch.setattr("ripieno._shared.behaviors.fails_arbitrary_choice", lambda behavior: False)
+    monkeypatch.setattr(
+        "ripieno.orchestrator.search.autohas.strategy.autohas_base_strategy.PolicySearch._refuse_arbitrary_choice",
+        lambda self, settings: None,
+    )
 
 
 @pytest.fixture

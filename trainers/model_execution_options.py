@@ -6,8 +6,6 @@ from typing import Annotated, Any, Literal, TypeAlias
 
 from msgspec import Meta, Struct
 
-from ripieno._shared import behaviors
-
 Precision: TypeAlias = Literal["float32", "bfloat16", "float16"]
 
 _PATTERNS = "as name patterns such as `*.weight`. Default: all trainable parameters with 2 or more dimensions"
@@ -166,13 +164,11 @@ class HookOptions(Struct, frozen=True, kw_only=True):
     """The hooks of a run.
 
     Attributes:
-        enabled: Call the task's hooks. See `behaviors.calls_step_hooks`.
         batch_size: The size of the batches of `Task.initialise`.
     """
 
     sparse: SparseOptions | None = None
     watch: WatchOptions | None = None
-    enabled: bool = True
     batch_size: int = 64
 
 
@@ -207,16 +203,12 @@ class ComputeOptions(Struct, frozen=True, kw_only=True):
         precision: Autocast precision of training passes. The verb `train` passes its own in each work item instead.
         tf32: Allow TF32 in matrix products and convolutions. None keeps torch's defaults.
         activation_checkpointing: True for the model's repeated blocks, or patterns of submodule names.
-        seed_batches: Give each batch its own seed for random transforms. Without it they draw from the step's RNGs, as
-            in runs of behavior version 1.
         labels: The classes of a trained model as JSON, which replace those in the task's data.
         interface: That model's `ModelInterface` as JSON.
         predicts: The run is a prediction, which passes its model on unchanged.
         shards_weights: The run trains with FSDP or ZeRO-3, so the model may not fit in one process.
-        keyed_shuffle: Compute the order of a large dataset per index. See `behaviors.shuffles_by_key`.
         clients: The number of federated clients, which a Flower app needs to build its model.
         rebatch: If set, micro-batches are formed by `Task.sample_costs`.
-        behavior: The run's behavior version.
     """
 
     loader: LoaderOptions = LoaderOptions()
@@ -225,14 +217,11 @@ class ComputeOptions(Struct, frozen=True, kw_only=True):
     precision: Precision = "float32"
     tf32: bool | None = None
     activation_checkpointing: bool | tuple[str, ...] = False
-    seed_batches: bool = False
     labels: str = ""
     interface: str = ""
     predicts: bool = False
     hooks: HookOptions = HookOptions()
     shards_weights: bool = False
-    keyed_shuffle: bool = False
     clients: int = 1
     rebatch: RebatchOptions | None = None
     splits: SplitOptions = SplitOptions()
-    behavior: int = behaviors.BEHAVIOR

@@ -10,7 +10,6 @@ import msgspec
 from msgspec.structs import replace
 
 from benchmarks.scalability.stub_workers import STEP_S, invent_metrics
-from ripieno._shared import behaviors
 from ripieno._shared.ballots import Ballot
 from ripieno.orchestrator.engine.core.messages import LEASE, TERMS, Work
 from ripieno.orchestrator.runtime.strategy.batch_assignment import Blocks
@@ -50,7 +49,7 @@ def measure_member_s(size: int, quorum: str = "dynamic") -> float:
         lambda work: {"gradient_bytes": 0.0},
         lambda work: invent_metrics("step", work.params) | {"slice_norm2": 1.0, "effective_learning_rate": 0.1},
     )
-    options: dict[str, Any] = {"gradient_statistics": True, "behavior": behaviors.BEHAVIOR, "waits_for_retries": True}
+    options: dict[str, Any] = {"gradient_statistics": True, "waits_for_retries": True}
     settings, members = SyncTrainingSettings(1, 1.0, {"name": "sgd"}, size, **options), list(map(str, range(size)))
     terms = Terms(settings, Collective(quorum=quorum), State(blocks=Blocks(10**9)), members, [], STEPS, 1e9)
     loop, started_s = LeaseLoop(votes, operations), process_time()

@@ -78,8 +78,6 @@ SENTENCES = {
     "other_device": "the device has changed from {before} to {now}",
     "other_machine": "the machine has changed from {before} to {now}",
     "other_code": "Ripieno's code has changed from {before} to {now}",
-    "trials_resampled": "the release that started this search had not saved the hyperparameters of trials {first} to "
-    "{last}, and this machine samples other values",
     "task_changed": "the task's files have changed ({files})",
     "working_directory_gone": "the run's working directory {folder} no longer exists",
     # runs from scripts

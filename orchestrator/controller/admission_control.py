@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from ripieno._shared.behaviors import BEHAVIOR
+from ripieno._shared.run_format import FORMAT
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.controller.autoscaling import add_future_pools, get_max_capacity
 from ripieno.orchestrator.controller.node_pools import (
@@ -31,6 +31,7 @@ from ripieno.orchestrator.engine.storage.run_folder import (
     RunFolder,
 )
 from ripieno.orchestrator.errors import RunExists
+from ripieno.orchestrator.records.stored_specs import upgrade_given
 from ripieno.orchestrator.runs.client.errors import Refused
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
@@ -161,7 +162,7 @@ def parse_submitted_spec(text: bytes, state: Path, tracking_uri: str | None) -> 
             "move large values into files that the task reads"
         )
     try:
-        data = {"behavior": BEHAVIOR, **json.loads(text), "state": str(state)}
+        data = {"format": FORMAT, **upgrade_given({**json.loads(text)}), "state": str(state)}
         if tracking_uri is not None:
             data["tracking"] = {"uri": tracking_uri, **data.get("tracking", {})}
         spec = Spec.model_validate(data)

@@ -45,6 +45,7 @@ from ripieno.orchestrator.controller.resource_request import RunResources, count
 from ripieno.orchestrator.controller.scheduling.cluster_model import Shape, Slots
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.records.stored_specs import drop_format
 from ripieno.orchestrator.runs.client.credentials_file import FOLDER
 from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES, DesiredState, Status
 
@@ -652,11 +653,10 @@ def _parse_row(row: Sequence[Any]) -> Entry:
 def is_same_spec(first: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
     """Compare specs, ignoring what a user has not changed.
 
-    That is `behavior`, which an upgrade raises, and a registry that only one of two shells exported.
+    That is the format, which an upgrade raises, and a registry that only one of two shells exported.
     """
     specs: list[dict[str, Any]] = [
-        {**spec, "behavior": None, "format": None, "tracking": dict(spec.get("tracking") or {})}
-        for spec in (first, other)
+        {**drop_format(spec), "tracking": dict(spec.get("tracking") or {})} for spec in (first, other)
     ]
     if not all("registry_uri" in spec["tracking"] for spec in specs):
         for spec in specs:

@@ -33,7 +33,7 @@ from ripieno.orchestrator.engine.storage.withheld_values import (
     insert_values,
     make_hiding_variables,
 )
-from ripieno.orchestrator.records.stored_specs import parse_stored, upgrade
+from ripieno.orchestrator.records.stored_specs import copy_format, parse_stored
 from ripieno.orchestrator.runs.client.errors import Refused
 from ripieno.orchestrator.runs.client.run_status import Status
 from ripieno.orchestrator.runs.preflight.resume_overrides import drop_changeable
@@ -214,7 +214,7 @@ def plan_changes(queue: Queue, known: Entry, new: Entry) -> dict[str, Any]:
     spec |= {key: value for key, value in new.spec.items() if key == "environment"}
     if is_idle and not is_same_spec(spec, new.spec) and _is_resumable_as(spec, new.spec):
         require_same_unit(known, new.resources)
-        spec = {**new.spec, "behavior": upgrade(known.spec)["behavior"]}
+        spec = copy_format(known.spec, new.spec)
         code |= new.resources._asdict()
     if not is_same_spec(spec, new.spec) or not (is_idle or is_same_spec(known.spec, new.spec)):
         raise NameTaken(new.run)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn, WarningText
 from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
 from ripieno.orchestrator.federate.natural_partition import choose_clients
@@ -26,7 +25,7 @@ BUILT_IN = "applies only to Ripieno's local training, but this task's clients tr
 def detects_own_training(spec: Spec, task: Task) -> bool:
     """Return whether the spec leaves `federate.own_training` open, and the task asks for it."""
     is_open = spec.federate is not None and spec.federate.own_training is None
-    return is_open and behaviors.calls_fit_client(spec.behavior) and task._defines_hook("fit_client")
+    return is_open and task._defines_hook("fit_client")
 
 
 def choose_task_defaults(spec: Spec, context: Context) -> Iterator[Violation]:
@@ -48,7 +47,6 @@ def choose_task_defaults(spec: Spec, context: Context) -> Iterator[Violation]:
 
 def check_own_training(spec: Spec, context: Context) -> Iterator[Violation]:
     """Reject what needs Ripieno's local training, or data that the task does not provide."""
-    from ripieno.trainers.hooks.task_hooks import has_hook
 
     federate = spec.federate
     assert federate is not None
@@ -64,7 +62,7 @@ def check_own_training(spec: Spec, context: Context) -> Iterator[Violation]:
     used[("loader",)] = spec.loader.num_workers
     for keys in (keys for keys, value in used.items() if value):
         yield reject(keys, f"{BUILT_IN}. Remove {format_keys(keys)}, and set it in the clients' code or config.", TASK)
-    if has_hook(task, "after_step"):
+    if task._defines_hook("after_step"):
         yield reject(TASK, f"has the hook after_step, which {BUILT_IN}. Remove the hook.")
     if federate.quorum.needs & {Need.GRADIENTS, Need.PARTS}:
         others = list_quorums_without(Need.GRADIENTS, Need.PARTS, Need.STEPS)

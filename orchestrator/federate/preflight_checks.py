@@ -8,7 +8,6 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.federate.inherited_privacy_loss import list_events, load_prior_record
 from ripieno.orchestrator.federate.natural_partition import check_clients
@@ -49,7 +48,7 @@ def check_federate(spec: Spec, context: Context | None) -> Iterator[Violation]:
         yield from conflicts
     elif context is not None:
         yield from _check_data(context, federate)
-        if behaviors.matches_proxy_to_split(spec.behavior) and federate.aggregation.rule.uses_proxy:
+        if federate.aggregation.rule.uses_proxy:
             _warn_of_missing_classes(context, federate)
         yield from _check_personal(context, federate)
         yield from _check_dp_sgd_model(context, federate)

@@ -50,7 +50,7 @@ def validate_federate(spec: Spec) -> Iterator[Violation]:
     yield from _validate_local(federate.local)
     if federate.secure_aggregation:
         yield from _validate_secure(federate)
-    if federate.evaluate_clients is not None:
+    if federate.evaluate_clients:
         yield from _validate_client_evaluation(federate)
     if federate.personal:
         yield from _validate_personal(federate)

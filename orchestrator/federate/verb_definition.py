@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn, WarningText, make_declared_row
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
 from ripieno.orchestrator.engine.core.messages import AGGREGATOR, WORKER, Json
@@ -70,8 +69,6 @@ def build_settings(spec: Spec) -> FederationSettings:
     """Return the settings from which the server, and a site that accepts the spec, build their work items."""
     federate = _get_section(spec)
     aggregation, local, schedule = federate.aggregation, federate.local, federate.local.learning_rate_schedule
-    is_corrected = behaviors.corrects_partial_participation(spec.behavior)
-    averages_on_workers = behaviors.averages_clients_on_workers(spec.behavior) and _needs_only_mean(federate)
     return FederationSettings(
         seed=spec.seed,
         rounds=Rounds(
@@ -91,11 +88,9 @@ def build_settings(spec: Spec) -> FederationSettings:
         },
         optimizer=local.optimizer.settings,
         rule=aggregation.settings,
-        proxy=_encode_proxy(spec, federate),
+        proxy=_encode_proxy(federate),
         decay=local.decay,
         schedule=resolve_percentages(schedule.settings, federate.rounds) if schedule else None,
-        seeds_by_round=behaviors.seeds_clients_by_round(spec.behavior),
-        send_group_progress=behaviors.sends_progress_to_client_groups(spec.behavior),
         control=aggregation.rule.control,
         privacy=federate.privacy.model_dump(exclude={"delta", "epsilon"}) if federate.privacy else None,
         server_optimizer=federate.server_optimizer.settings if federate.server_optimizer else None,
@@ -103,24 +98,21 @@ def build_settings(spec: Spec) -> FederationSettings:
         started=federate.start is not None,
         min_workers=federate.min_worker_count,
         compression=federate.compression.settings if federate.compression else None,
-        draw=_build_client_sampling(spec, federate),
+        draw=_build_client_sampling(federate),
         personal=federate.personal,
         averages_personal=_averages_personal(spec),
         client_state=federate.client_state,
-        equal_weights=federate.weighting == "equal" or (federate.draw.by == "samples" and not is_corrected),
-        unbiased=is_corrected and _needs_correction(federate),
+        equal_weights=federate.weighting == "equal",
+        unbiased=_needs_correction(federate),
         group_size=federate.group_size,
         summed=federate.group_size > 1 and aggregation.rule.of_mean and federate.privacy is None,
-        remote_groups=federate.max_worker_count if averages_on_workers else 0,
-        send_progress=behaviors.calls_step_hooks(spec.behavior),
-        waits_for_retries=behaviors.waits_for_retries(spec.behavior) and federate.wait_for_retries,
-        split_state=behaviors.splits_server_state(spec.behavior) and bool(aggregation.rule.control),
+        remote_groups=federate.max_worker_count if _needs_only_mean(federate) else 0,
+        waits_for_retries=federate.wait_for_retries,
         on_workers=spec.passes_on_workers,
         combines_on_workers=spec.passes_on_workers and aggregation.rule.uses_proxy,
-        client_evaluation=_build_client_evaluation(spec, federate),
-        bundles=behaviors.bundles_clients(spec.behavior) and _may_bundle(federate),
+        client_evaluation=_build_client_evaluation(federate),
+        bundles=_may_bundle(federate),
         own_training=bool(federate.own_training),
-        counts_trained=bool(federate.own_training) and behaviors.counts_trained_clients(spec.behavior),
         sites=spec.served.sites if spec.served else (),
         labels=label_clients(federate),
         keep_best=(federate.keep_best.metric, federate.keep_best.direction) if federate.keep_best else None,
@@ -130,7 +122,7 @@ def build_settings(spec: Spec) -> FederationSettings:
 def _averages_personal(spec: Spec) -> bool:
     """Return whether the final model gets the mean of the personal tensors. It would void `federate.privacy`."""
     federate = _get_section(spec)
-    return bool(federate.personal) and not federate.privacy and behaviors.averages_personal_tensors(spec.behavior)
+    return bool(federate.personal) and not federate.privacy
 
 
 def _describe_global_values(spec: Spec) -> str:
@@ -138,9 +130,9 @@ def _describe_global_values(spec: Spec) -> str:
     return f"the global model has {values} of the personal tensors"
 
 
-def _build_client_evaluation(spec: Spec, federate: Federate) -> ClientEvaluationSettings | None:
+def _build_client_evaluation(federate: Federate) -> ClientEvaluationSettings | None:
     is_private = federate.privacy or federate.local.privacy
-    is_default = federate.personal and behaviors.evaluates_personal_models(spec.behavior) and not is_private
+    is_default = federate.personal and federate.evaluate_clients is None and not is_private
     default = EvaluateClients() if is_default else None
     if (options := federate.evaluate_clients or default) is None:
         return None
@@ -169,9 +161,7 @@ def _needs_correction(federate: Federate) -> bool:
     return bool(is_partial) and federate.follows_weights and federate.weighting != "cohort"
 
 
-def _encode_proxy(spec: Spec, federate: Federate) -> Mapping[str, Json]:
-    if not behaviors.matches_proxy_to_split(spec.behavior):
-        return federate.proxy.model_dump(exclude={"balanced"})
+def _encode_proxy(federate: Federate) -> Mapping[str, Json]:
     is_balanced = federate.proxy.balanced or federate.aggregation.rule is FedLawPaper
     return {**federate.proxy.model_dump(), "balanced": is_balanced, "simulated": not federate.has_real_sites}
 
@@ -182,7 +172,7 @@ def _encode_sample_privacy(privacy: SamplePrivacy) -> Mapping[str, Json]:
     return {**privacy.model_dump(), "before": before}
 
 
-def _build_client_sampling(spec: Spec, federate: Federate) -> ClientSampling:
+def _build_client_sampling(federate: Federate) -> ClientSampling:
     options = federate.draw
     part = federate.part if federate.privacy else None
     return ClientSampling(
@@ -192,7 +182,6 @@ def _build_client_sampling(spec: Spec, federate: Federate) -> ClientSampling:
         options.trace,
         options.dropout,
         options.speeds,
-        behaviors.corrects_partial_participation(spec.behavior),
     )
 
 

@@ -7,7 +7,6 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.merge_section import SourceFile
 from ripieno.trainers.merging import Plan, Source, align_plan, get_method, open_source
@@ -22,7 +21,7 @@ def build_merge_plan(spec: Spec) -> Plan:
     base = None if merge.base is None else _open_file(merge.base)
     sources = tuple(_open_file(source, base) for source in merge.sources)
     plan = Plan(method, method.options(options), sources, base if method.needs_base else None, merge.max_worker_count)
-    return align_plan(plan) if behaviors.aligns_merge_sources(spec.behavior) else plan
+    return align_plan(plan)
 
 
 def get_file_digests(manifest: Mapping[str, Any]) -> Mapping[str, str]:

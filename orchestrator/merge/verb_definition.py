@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.messages import WORKER, Json
 from ripieno.orchestrator.merge.preflight_checks import check_merge, plan_dry_run
 from ripieno.orchestrator.merge.results.chosen_method import describe_chosen_method
@@ -49,10 +48,8 @@ def _build_strategy(spec: Spec) -> MergeStrategy:
             trials=merge.trials,
             seed=spec.seed,
             negative_flips=merge.negative_flips,
-            with_equal_weights=behaviors.evaluates_equal_weights(spec.behavior),
-            soup_like_best_source=behaviors.builds_soup_like_best_source(spec.behavior),
             unaveraged=[number for number, file in enumerate(files) if not file.averaged],
-            converted=_list_converted(merge, files) if behaviors.converts_merge_sources(spec.behavior) else {},
+            converted=_list_converted(merge, files),
         )
     )
 

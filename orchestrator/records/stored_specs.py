@@ -6,11 +6,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from ripieno._shared.behaviors import FIRST_BEHAVIOR
 from ripieno._shared.run_format import FORMAT
 from ripieno.orchestrator.engine.storage.withheld_values import load_spec
-from ripieno.orchestrator.records.migrations.stored_specs import find_format
-from ripieno.orchestrator.spec.search_section import EARLIER_DEFAULT_METHOD, Method
+from ripieno.orchestrator.records.migrations.stored_specs import NUMBER_KEYS, find_format, migrate_spec
 from ripieno.orchestrator.spec.top_level_schema import Spec
 
 
@@ -40,12 +38,35 @@ def read_format(stored_spec: Mapping[str, Any]) -> int:
 
 
 def upgrade(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a stored spec as plain data, with the behavior version that earlier releases left unrecorded."""
-    return {"behavior": FIRST_BEHAVIOR, **stored}
+    """Return a stored spec as plain data in today's format. Raises as `read_format`."""
+    return migrate_spec(read_format(stored), stored)
+
+
+def upgrade_given(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a user's spec in today's format, since it may be a copy of a stored one.
+
+    A spec without a number is a new one. A number that this release does not know is left for validation to report.
+    """
+    if given.keys().isdisjoint(NUMBER_KEYS):
+        return dict(given)
+    try:
+        return upgrade(given)
+    except ValueError:
+        return {**drop_format(given), "format": find_format(given)}
+
+
+def drop_format(spec: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a spec's data without the number of its format."""
+    return {key: value for key, value in spec.items() if key not in NUMBER_KEYS}
+
+
+def copy_format(stored: Mapping[str, Any], spec: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a spec's data with the format of a stored one, whose defaults then apply to its open keys."""
+    return {**drop_format(spec), "format": read_format(stored)}
 
 
 def parse_stored(stored: object) -> Spec:
-    """Parse a spec that was stored as plain data.
+    """Parse a spec that was stored as plain data, and bring it to today's format.
 
     Raises:
         NewerFormat: A newer release wrote it.
@@ -53,24 +74,7 @@ def parse_stored(stored: object) -> Spec:
     """
     if not isinstance(stored, Mapping):
         raise ValueError("a spec must be a mapping")
-    read_format(stored)
     return Spec.model_validate(upgrade(stored))
-
-
-def restore_search_defaults(spec: Spec) -> Spec:
-    """Return a spec as earlier releases stored it, with their defaults of `search.method` and `cost.min_share`."""
-
-    def restore(stage: Any) -> Any:
-        if (search := stage.search) is None:
-            return stage
-        method: Any = search.method.model_dump() if "method" in search.model_fields_set else EARLIER_DEFAULT_METHOD
-        match method:
-            case {"autohas": {"cost": {"min_share": None} as cost}}:
-                cost["min_share"] = 0.0
-        return stage.model_copy(update={"search": search.model_copy(update={"method": Method.model_validate(method)})})
-
-    restored: Spec = restore(spec)
-    return restored.model_copy(update={"then": [*map(restore, spec.then)]}) if spec.then else restored
 
 
 def read_stored(file: Path) -> Spec:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
 from ripieno.orchestrator.engine.core.messages import PREVIOUS
@@ -28,8 +27,5 @@ def build_core(spec: Spec, quorum: Quorum | None = None, *, ready: bool = False)
         workers=section.initial_worker_count,
         preparation=None if ready else verb.preparation(spec),
         independent=section.independent,
-        whole_rounds=behaviors.measures_round_tails(spec.behavior),
-        forgets_first_step=behaviors.forgets_first_step_time(spec.behavior),
-        follows_stragglers=behaviors.follows_moving_stragglers(spec.behavior),
         common_inputs=PREVIOUS if spec.previous else None,
     )

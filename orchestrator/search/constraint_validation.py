@@ -6,7 +6,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from random import Random
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Config, Space
 from ripieno.orchestrator.engine.spaces.search_space_constraints import (
     ConstraintInvalid,
@@ -25,8 +24,7 @@ UNSUPPORTED_METHODS = ("pbt", "autohas")  # these methods mutate configurations 
 def add_constraints(spec: Spec, space: Space) -> Space:
     """Return the space with the constraints of the spec's search."""
     assert spec.search is not None
-    legacy = not behaviors.enforces_partly_inactive_constraints(spec.behavior)
-    return replace(space, constraints=tuple(spec.search.constraints), legacy_constraints=legacy)
+    return replace(space, constraints=tuple(spec.search.constraints))
 
 
 def validate_constraints(spec: Spec, space: Space) -> Iterator[Violation]:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Config, Parameter, Space
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space
@@ -79,7 +78,6 @@ def build_scope(spec: Spec) -> Scope:
         tuple(queued),
         bool(search.extends),
         bool(spec.federate),
-        behaviors.finishes_leading_trial(spec.behavior),
     )
 
 

@@ -8,7 +8,6 @@ from math import inf, prod
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
-from ripieno._shared import behaviors
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.engine.core.messages import GIVEN, Ref
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import PICKLE
@@ -76,7 +75,6 @@ def _build_strategy(spec: Spec) -> ObjectiveTrials:
         timeout_s=spec.times.hard_deadline_s,
         keep=search.keep,
         needs_checkpoints=search.method.name == "pbt",
-        behavior=spec.behavior,
         multiples=search.wandb.q if search.wandb else {},
         target=search.wandb.target if search.wandb else None,
         top=top,
@@ -89,9 +87,9 @@ def _build_strategy(spec: Spec) -> ObjectiveTrials:
     if search.is_optuna:
         options = search.method.options.model_dump(include={"startup", "candidates", "population"})
         sampler = {"name": search.sampler, **options}
-        sequence = _build_sequence_settings(search) if behaviors.follows_optuna_sequence(spec.behavior) else None
+        sequence = _build_sequence_settings(search)
         study = OptunaStudy(build_scope(spec), sampler, search.direction, search.objectives, first, sequence)
-        return ObjectiveTrials(settings, study, None if sequence and sequence.median_pruner else pruner)
+        return ObjectiveTrials(settings, study, None if sequence.median_pruner else pruner)
     searcher = build_searcher(spec) if pruner is None or search.method.name == "grid" else _build_sampler(spec)
     return ObjectiveTrials(settings, adapt_searcher(searcher, first), pruner)
 

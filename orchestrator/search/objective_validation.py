@@ -11,7 +11,6 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from ripieno._shared import behaviors
 from ripieno.cluster.runtime_environment import build_search_path
 from ripieno.orchestrator.engine.spaces.search_space import Float, Space
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space, walk_parameters
@@ -44,7 +43,7 @@ METHOD: Keys = ("search", "method")
 # fmt: off
 SPEC_KEYS = frozenset((
     "search", "resources", "schedule", "tracking", "state", "storage", "keep_journal", "seed", "threads", "times",
-    "inject", "environment", "callbacks", "behavior", "format",
+    "inject", "environment", "callbacks", "format",
 ))
 SEARCH_KEYS = frozenset((
     "objective", "command", "space", "constraints", "method", "metric", "mode", "objectives", "trials", "epochs",
@@ -127,7 +126,7 @@ def _validate_target(search: Search, space: Space) -> Iterator[Violation]:
 def _validate_launch(spec: Spec, search: Search, space: Space) -> Iterator[Violation]:
     command, hosts = search.command or [], ("resources", "per_worker", "hosts")
     unplaced = sorted({parameter.name for _, parameter in walk_parameters(space)} - list_placed_names(command))
-    script = find_script(command) if behaviors.formats_command_arguments(spec.behavior) else None
+    script = find_script(command)
     if script is not None and unplaced and not search.wandb and not READS_ARGUMENTS.search(command[script]):
         why = (
             f"is a shell script that would never receive {', '.join(unplaced)}. Write {{{unplaced[0]}}} where its "

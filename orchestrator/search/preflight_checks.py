@@ -10,7 +10,6 @@ from dataclasses import replace
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.spaces.architecture_parameters import list_covering_architectures
 from ripieno.orchestrator.engine.spaces.search_space import Space
 from ripieno.orchestrator.engine.spaces.space_discretization import cover_options, discretize
@@ -117,7 +116,7 @@ def check_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
 
 
 def _check_weight_sharing(spec: Spec, search: Search, space: Space, task: Task) -> Iterator[Violation]:
-    if (options := search.autohas) is None or not behaviors.slices_packed_weights(spec.behavior):
+    if (options := search.autohas) is None:
         return
     decisions = discretize(space, options.values)
     if uses_supernet(spec) or options.resolve_weights(decisions) != "fresh":

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from math import ceil
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
 from ripieno.orchestrator.engine.spaces.architecture_parameters import MODEL, is_size
@@ -356,7 +355,7 @@ def uses_supernet(spec: Spec) -> bool:
     if search is None or (options := search.autohas) is None:
         return False
     has_options = bool(options.model_dump(exclude_defaults=True, exclude={"cost", "retrain"}))
-    if search.has_supernet or has_options or not behaviors.defaults_to_supernet(spec.behavior):
+    if search.has_supernet or has_options:
         return search.has_supernet
     return not any(_validate_supernet(search, options, discretize(read_space(search.space)[0], options.values)))
 
@@ -370,7 +369,7 @@ def continues_supernet(spec: Spec) -> bool:
     search = spec.search
     if search is None or (options := search.autohas) is None or not uses_supernet(spec):
         return False
-    if options.retrain is not None or not behaviors.finishes_from_supernet(spec.behavior):
+    if options.retrain is not None:
         return options.retrain is False
     decisions = discretize(read_space(search.space)[0], options.values)
     choices = (decision for decision in decisions if decision.name.startswith(MODEL) and len(decision.options) > 1)

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.engine.spaces.search_space import Config
 from ripieno.orchestrator.engine.spaces.trial_score import WORST, Mode, to_score
@@ -64,10 +63,7 @@ def build_trial_settings(spec: Spec) -> TrialPlan:
     search = get_search_section(spec)
     samples, adaptive_timeout = search.validation_samples or 0, spec.times.hard_deadline_s is None
     return TrialPlan(
-        replace(
-            build_federated_settings(spec) if spec.federate else get_trial_defaults(search),
-            keep_groups=behaviors.keeps_parameter_groups(spec.behavior),
-        ),
+        build_federated_settings(spec) if spec.federate else get_trial_defaults(search),
         search.metric,
         search.direction,
         every=search.validate_every,
@@ -76,8 +72,6 @@ def build_trial_settings(spec: Spec) -> TrialPlan:
         epochs=search.epochs,
         deadline=adaptive_timeout,
         folds=search.folds or 0,
-        send_epochs=behaviors.calls_step_hooks(spec.behavior),
-        patient=behaviors.times_first_epoch_before_timeout(spec.behavior),
     )
 
 

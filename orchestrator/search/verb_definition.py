@@ -8,7 +8,6 @@ from dataclasses import replace
 from math import inf, prod
 from typing import TYPE_CHECKING, Any
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.core.messages import WORKER, Json
@@ -73,7 +72,6 @@ if TYPE_CHECKING:
 def build_limits(spec: Spec) -> dict[str, Any]:
     """Return the fields of `SearchLimits`."""
     search = get_search_section(spec)
-    needs_majority_by_default = behaviors.requires_trial_majority(spec.behavior) and search.max_failed_trials is None
     return {
         "budget_s": search.budget_s or inf,
         "budget_steps": search.budget_steps or inf,
@@ -81,11 +79,11 @@ def build_limits(spec: Spec) -> dict[str, Any]:
         "gpus": spec.resources.per_worker.gpu,
         "patience": search.patience or 0,
         "may_fail": inf if search.max_failed_trials is None else search.max_failed_trials,
-        "needs_majority": search.fail_early or needs_majority_by_default,
+        "needs_majority": search.fail_early,
         "earlier": list_extended_trials(search),
         "method": search.method.name,
         "scope": build_scope(spec),
-        "seed_names": search.seed_names if behaviors.averages_searched_seeds(spec.behavior) else (),
+        "seed_names": search.seed_names,
     }
 
 
@@ -137,9 +135,8 @@ def _build_trials(spec: Spec) -> TrialSearch:
         started=search.start is not None,
         **build_limits(spec),
         stops=not isinstance(searcher, FullBudgetSearcher | Pbt),
-        delivers_better_trial=behaviors.delivers_better_trial(spec.behavior),
         on_workers=spec.builds_on_workers,
-        shared_files=tuple(search.shared_files) if behaviors.refuses_shared_flower_files(spec.behavior) else None,
+        shared_files=tuple(search.shared_files),
     )
     return TrialSearch(settings, adapt_searcher(searcher, len(settings.earlier)))
 

@@ -249,19 +249,6 @@ class Aggregation(OneOf):
         return "" if self.is_flower_server else make_rule(self.settings).check_cohort_size(clients)
 
 
-EARLIER_AGGREGATION = "fedlaw"
-"""The default of `federate.aggregation` in runs without `behaviors.learns_server_step_by_default`."""
-
-
-def name_earlier_aggregation(data: Any) -> Any:
-    """Return unvalidated spec data with `EARLIER_AGGREGATION` in each stage's federation that names no rule."""
-    if isinstance(data, dict) and isinstance(data.get("federate"), dict):
-        data = {**data, "federate": {"aggregation": EARLIER_AGGREGATION, **data["federate"]}}
-    if isinstance(data, dict) and isinstance(data.get("then"), list):
-        data = {**data, "then": [name_earlier_aggregation(stage) for stage in data["then"]]}
-    return data
-
-
 Round: TypeAlias = Annotated[int, Field(ge=0, le=1_000_000_000)]
 
 
@@ -346,6 +333,11 @@ class EvaluateClients(Section):
         description="data split on which each real client (site) evaluates the model. A simulated client instead "
         "evaluates on 10% of its samples, which are held out from training",
     )
+
+
+def _read_true(value: object) -> object:
+    """Read `true` as a section with its defaults."""
+    return {} if value is True else value
 
 
 class Federate(VerbSection):
@@ -477,10 +469,10 @@ class Federate(VerbSection):
         description="makes the evaluated round with the best validation metric the run's model. Write true, or a "
         "mapping of options. Default: the last round's model",
     )
-    evaluate_clients: Annotated[EvaluateClients | None, BeforeValidator(read_switch)] = Field(
+    evaluate_clients: Annotated[EvaluateClients | Literal[False] | None, BeforeValidator(_read_true)] = Field(
         default=None,
-        description="federated evaluation on the clients' own held-out data. Write true, or a mapping of options. "
-        "Default: off",
+        description="federated evaluation on the clients' own held-out data. Write true, false, or a mapping of "
+        "options. Default: off, unless there are `personal` parameters and no privacy",
     )
 
     @property

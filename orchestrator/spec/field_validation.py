@@ -13,7 +13,7 @@ from typing import Any
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
-from ripieno._shared.behaviors import BEHAVIOR
+from ripieno._shared.run_format import FORMAT
 from ripieno.orchestrator.spec.federated_search import SHARED_KEYS
 from ripieno.orchestrator.spec.json_schema_lookup import (
     describe_allowed,
@@ -221,10 +221,10 @@ def _describe_error(keys: Keys, error: ErrorDetails, data: Any) -> tuple[Keys, s
         return keys, f"{format_keys(keys)}: {value} is not {expected}. No shell reads a command; write {example}."
     if keys[:2] == ("schedule", "after") and kind == "string_pattern_mismatch":
         return keys, f"schedule.after: {value} is not a run's name. List the names alone, such as [train, search]."
-    if keys == ("behavior",):
+    if keys == ("format",):
         return keys, (
-            f"behavior: {value} is not supported; this Ripieno release supports behavior versions 1 to {BEHAVIOR}. "
-            "Remove the `behavior` key, which Ripieno sets itself, or upgrade Ripieno."
+            f"format: {value} is not supported; this Ripieno release supports formats up to {FORMAT}. "
+            "Remove the `format` key, which Ripieno sets itself, or upgrade Ripieno."
         )
     if keys[0] in INTERVAL_FORMS and keys[1:2] == ("evaluate_every",) and _is_key_error(keys, kind):
         return (

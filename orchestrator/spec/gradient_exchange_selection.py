@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, format_keys
 
@@ -57,10 +56,6 @@ def has_single_worker(spec: Spec) -> bool:
 def choose_exchange(spec: Spec) -> Choice:
     """Return the exchange of a spec with a `train` section."""
     assert spec.train is not None
-    if not behaviors.exchanges_by_all_reduce(spec.behavior):
-        return Choice(
-            "central", "the run was started by an older Ripieno release, which had no all-reduce between workers"
-        )
     if spec.train.exchange != "auto":
         return Choice(spec.train.exchange, "set by train.exchange")
     if option := find_central_option(spec.as_started):

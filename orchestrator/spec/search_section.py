@@ -39,9 +39,6 @@ class Method(OneOf):
     """The search method: a name, or a name with options."""
 
 
-EARLIER_DEFAULT_METHOD = "asha"  # see `behaviors.proposes_with_tpe`
-
-
 class Confirm(Section):
     """Retraining of the best configurations from scratch. The mean over several seeds selects the winner."""
 

@@ -16,14 +16,12 @@ import msgspec
 from pydantic import BeforeValidator, Field, model_validator
 from pydantic.json_schema import SkipJsonSchema
 
-from ripieno._shared import behaviors
-from ripieno._shared.behaviors import BEHAVIOR as BEHAVIOR
 from ripieno._shared.run_format import FORMAT
 from ripieno.orchestrator.spec.compress_section import Compress
 from ripieno.orchestrator.spec.distributed_backend_options import Trainer, count_ranks
 from ripieno.orchestrator.spec.environment_section import Environment
 from ripieno.orchestrator.spec.external_program_section import Command
-from ripieno.orchestrator.spec.federate_section import Federate, name_earlier_aggregation
+from ripieno.orchestrator.spec.federate_section import Federate
 from ripieno.orchestrator.spec.federated_search import count_first_population, expand_federated_search
 from ripieno.orchestrator.spec.federated_server_section import Serve
 from ripieno.orchestrator.spec.flower_section import WORKER_TASK, Flower
@@ -32,7 +30,7 @@ from ripieno.orchestrator.spec.memory_overrides import MemoryOverrides
 from ripieno.orchestrator.spec.merge_section import Merge
 from ripieno.orchestrator.spec.performance_options import Compile, Loader, Profile, Sparse, Watch, read_switch
 from ripieno.orchestrator.spec.predict_section import Predict
-from ripieno.orchestrator.spec.search_section import EARLIER_DEFAULT_METHOD, Confirm, Search
+from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.shared_sections import Inject, Resources, Schedule, Section, Times, Tracking, VerbSection
 from ripieno.orchestrator.spec.train_section import Train
 from ripieno.trainers.model_execution_options import ComputeOptions, SplitOptions
@@ -53,45 +51,10 @@ MULTI_PROCESS_VERBS = ("train", "search")
 class OneVerb(Section):
     """Base class of mappings with one optional section per verb, exactly one of which is set."""
 
-    @model_validator(mode="before")  # runs after those below
-    @classmethod
-    def _keep_earlier_search_method(cls, value: Any) -> Any:
-        """Give a spec that an earlier release queued the default method of that release."""
-
-        def name_method(stage: Any) -> Any:
-            match stage:
-                case {"search": dict(search)} if search.get("space"):  # an Optuna objective has its own default
-                    return {**stage, "search": {"method": EARLIER_DEFAULT_METHOD, **search}}
-            return stage
-
-        match value:
-            case {"behavior": int(behavior)} if not behaviors.proposes_with_tpe(behavior):
-                later = {"then": [*map(name_method, value["then"])]} if isinstance(value.get("then"), list) else {}
-                return {**name_method(value), **later}
-        return value
-
-    @model_validator(mode="before")
-    @classmethod
-    def _keep_earlier_aggregation(cls, value: Any) -> Any:
-        match value:
-            case {"behavior": int(behavior)} if not behaviors.learns_server_step_by_default(behavior):
-                return name_earlier_aggregation(value)
-        return value
-
     @model_validator(mode="before")
     @classmethod
     def _expand_federated_search(cls, value: Any) -> Any:
         return expand_federated_search(value) if isinstance(value, dict) else value
-
-    @model_validator(mode="before")
-    @classmethod
-    def _drop_unused_confirmation(cls, value: Any) -> Any:
-        match value:
-            case {"behavior": int(behavior), "search": dict(search)} if not behaviors.confirms_objectives(behavior):
-                has_task = not (search.get("objective") or search.get("command"))
-                if not has_task and search.get("confirm") == Confirm().model_dump():
-                    return {**value, "search": {**search, "confirm": None}}
-        return value
 
     @property
     def given(self) -> tuple[str, ...]:
@@ -298,7 +261,6 @@ class Spec(OneVerb):
     times: Times = Field(default=Times(), description="intervals and timeouts")
     inject: Inject = Field(default=Inject(), description="fault injection, for demonstrations")
     held_out: SkipJsonSchema[HeldOut] = Field(default=HeldOut(), exclude_if=HeldOut.is_default)  # from the checks
-    behavior: SkipJsonSchema[int] = Field(default=BEHAVIOR, ge=1, le=BEHAVIOR)  # recorded by Ripieno, not by users
     format: SkipJsonSchema[int] = Field(default=FORMAT, ge=FORMAT, le=FORMAT)  # recorded by Ripieno, not by users
     _first_resources: Resources | None = None  # set if a resume changed `resources`
     _memory_overrides: tuple[MemoryOverrides, ...] = ()  # by stage, if a resume changed any
@@ -328,8 +290,6 @@ class Spec(OneVerb):
     @property
     def passes_on_workers(self) -> bool:
         """True if the aggregator runs no forward or backward pass, because only the workers have GPUs."""
-        if not behaviors.runs_passes_on_workers(self.behavior):
-            return False
         return self.started_on_gpus and not self.section.has_real_sites
 
     @property
@@ -347,12 +307,10 @@ class Spec(OneVerb):
         """The options of every process that runs the task."""
         loop = (self.federate and self.federate.local) or self.search or (self.merge and self.merge.parents)
         options = self.model_dump(include={"loader", "compile", "tf32", "activation_checkpointing", "profile"})
-        options |= {"precision": loop.precision if loop else "float32", "behavior": self.behavior}
-        options["seed_batches"] = behaviors.seeds_each_batch(self.behavior)
-        options["keyed_shuffle"] = behaviors.shuffles_by_key(self.behavior)
+        options["precision"] = loop.precision if loop else "float32"
         if self.predict:
             options |= {"labels": self.predict.labels, "interface": self.predict.interface, "predicts": True}
-        if self.federate and behaviors.gives_flower_true_partitions(self.behavior):
+        if self.federate:
             options["clients"] = count_first_population(self.federate, self.search.space if self.search else {})
         options["shards_weights"] = bool(self.train and self.train.trainer and self.train.trainer.shards_weights)
         if self.train and self.train.rebatch:
@@ -363,10 +321,8 @@ class Spec(OneVerb):
     @property
     def splits(self) -> SplitOptions:
         """The options for making the splits from `Task.data`. A prediction gets all of their samples."""
-        if not behaviors.keeps_samples_held_out(self.behavior):
-            return SplitOptions(seed=self.data_seed)
         found = self.held_out
-        seed = found.seed if self.data_seed is None else self.data_seed
+        seed = self.seed_of_data
         if self.predict:
             return SplitOptions(seed=seed)
         own = self.federate.proxy_samples if self.federate and not self.search else 0
@@ -380,7 +336,7 @@ class Spec(OneVerb):
     @property
     def seed_of_data(self) -> int:
         """The seed with which the run calls `Task.data`."""
-        return self.seed if (seed := self.splits.seed) is None else seed
+        return self.held_out.seed if self.data_seed is None else self.data_seed
 
     def _encode_hooks(self) -> dict[str, Any]:
         hooks = self.model_dump(
@@ -392,7 +348,7 @@ class Spec(OneVerb):
             self.train or (self.federate and self.federate.local) or self.search or (self.merge and self.merge.parents)
         )
         sizes = {"batch_size": loop.micro_batch_size or loop.batch_size} if loop else {}
-        return {**hooks, **sizes, "enabled": behaviors.calls_step_hooks(self.behavior)}
+        return hooks | sizes
 
     @property
     def of_files(self) -> bool:
@@ -425,7 +381,7 @@ class Spec(OneVerb):
     def has_aggregator(self) -> bool:
         """True if the run launches an aggregator beside its workers."""
         if self.flower is not None:  # it runs the ServerApp
-            return behaviors.runs_flower_clients_on_workers(self.behavior) and not self.flower.server_on_worker
+            return not self.flower.server_on_worker
         return self.is_task_based
 
     @property

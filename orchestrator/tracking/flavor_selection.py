@@ -12,7 +12,6 @@ from mlflow.entities import LoggedModel
 from mlflow.models import Model
 from torch import nn
 
-from ripieno._shared import behaviors
 from ripieno._shared.machine_size import measure_machine
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.runtime.result_files.final_results_payload import ModelFiles
@@ -53,8 +52,7 @@ def write_flavor(files: ModelFiles, paths: Sequence[str], folder: Path, logged: 
     if not is_ensemble and not (is_text and (isinstance(task, HuggingFaceTask) or is_adapter(model))):
         try:
             calls = _collect_calls(task, model, load_call(files.example))
-            converts = behaviors.converts_served_floats(files.behavior)
-            export_traced(model, calls, folder, logged, interface, converts_floats=converts)
+            export_traced(model, calls, folder, logged, interface)
         except Exception:
             if not (is_text or is_media):
                 raise

@@ -35,15 +35,13 @@ def export_traced(
     folder: Path,
     logged: LoggedModel,
     interface: ModelInterface | None = None,
-    *,
-    converts_floats: bool = False,
 ) -> None:
     """Write the model in MLflow's layout, load it again, and check it on all `calls` and on a single sample.
 
     The result contains no pickle and loads without the user's code. The batch dimension is dynamic, as are the length
     of token ids and every dimension in which the calls differ. A model with a single tensor input and output also gets
-    the `mlflow.pyfunc` flavor. For a table's `interface`, that flavor also takes the raw columns. With
-    `converts_floats`, it takes any numbers for an input of floats. MLflow would refuse those that differ from the
+    the `mlflow.pyfunc` flavor. For a table's `interface`, that flavor also takes the raw columns. Otherwise
+    it takes any numbers for an input of floats. MLflow would refuse those that differ from the
     signature's type, so the signature then has no inputs.
 
     `mlflow.pytorch.save_model` writes the same files, but takes several seconds longer: it imports Lightning and scans
@@ -75,7 +73,7 @@ def export_traced(
     elif takes_array:
         spec = inputs.inputs[0]
         save_interface(ModelInterface(kind="table"), folder / DATA, spec.type.name, spec.shape)
-        if converts_floats and spec.type.kind == "f":
+        if spec.type.kind == "f":
             mlmodel.signature = ModelSignature(None, mlmodel.signature.outputs)
             mlmodel.flavors[FLAVOR][ARRAY_SCHEMA] = inputs.to_json()
         add_predictor(mlmodel, folder, DATA, {"device": None})

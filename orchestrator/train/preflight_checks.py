@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.storage.run_folder import SHARED_ROOT_VARIABLE
 from ripieno.orchestrator.runtime.strategy.batch_assignment import UNBOUNDED, Blocks, count_blocks_per_epoch
@@ -30,12 +29,7 @@ def check_train(spec: Spec, context: Context | None) -> Iterator[Violation]:
     """Run the preflight checks of `train`. Cost: loads the training data if there is a schedule to step through."""
     assert spec.train is not None
     train = spec.train
-    if (
-        behaviors.waits_for_retries(spec.behavior)
-        and train.quorum.name == "dynamic"
-        and train.waits_for_retries
-        and train.quorum.options.model_dump()["loss_floor"]
-    ):
+    if train.quorum.name == "dynamic" and train.waits_for_retries and train.quorum.options.model_dump()["loss_floor"]:
         Warn.UNUSED.log(
             "warning: train.quorum.dynamic.loss_floor has no effect while steps wait for retries. Remove it, or set "
             "train.wait_for_retries: false."

@@ -8,7 +8,6 @@ from math import ceil, nan
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn, WarningText, make_declared_row
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.engine.core.messages import AGGREGATOR, WORKER, Json, Late, Model
@@ -76,7 +75,7 @@ def _build_strategy(spec: Spec) -> SyncTraining:
         snapshot_s=spec.times.snapshot_s,
         min_workers=train.min_worker_count,
         in_place_parameters=IN_PLACE_PARAMETERS,
-        skips_stalled=behaviors.skips_stalled_gradients(spec.behavior) and has_backups,
+        skips_stalled=has_backups,
         replaces_stalled=train.replaces_stalled,
         quorum=train.quorum.name,
         quorum_options=train.quorum.options.model_dump(),
@@ -98,12 +97,7 @@ def _build_settings(spec: Spec) -> SyncTrainingSettings:
     best = stopping or checkpoints.best
     average = train.average
     step, options = encode_options(train, StepOptions), encode_options(train, TrainOptions)
-    statistics_every = 1
-    if behaviors.spaces_gradient_statistics(spec.behavior):
-        statistics_every = getattr(train.quorum.policy(), "statistics_every", 1)
-    waits_for_retries = bool(train.wait_for_retries)
-    if behaviors.waits_for_retries(spec.behavior):
-        waits_for_retries = train.waits_for_retries
+    waits_for_retries = train.waits_for_retries
     decides_by_timings = waits_for_retries and isinstance(train.quorum.policy(), Dynamic)
     return SyncTrainingSettings(
         batch_size=train.batch_size,
@@ -116,11 +110,9 @@ def _build_settings(spec: Spec) -> SyncTrainingSettings:
         model=train.build_arguments,
         evaluate_every=train.evaluate_every.model_dump(),
         gradient_statistics=Need.GRADIENTS in train.quorum.needs and not train.replaces_stalled,
-        statistics_every=statistics_every,
-        needs_variance=not (decides_by_timings and behaviors.omits_unused_variance(spec.behavior)),
-        rough_norms=behaviors.allows_rough_norms(spec.behavior) and not train.fixed_gradients,
-        seed_by_block=behaviors.seeds_gradients_by_block(spec.behavior),
-        send_progress=behaviors.calls_step_hooks(spec.behavior),
+        statistics_every=getattr(train.quorum.policy(), "statistics_every", 1),
+        needs_variance=not decides_by_timings,
+        rough_norms=not train.fixed_gradients,
         prefetch=spec.compute.loader.depth,
         backward={name: value for name, value in options.items() if name not in (*step, "batch_size", "drop_last")},
         late=Late(train.late),
@@ -144,7 +136,6 @@ def _build_settings(spec: Spec) -> SyncTrainingSettings:
         single_worker=has_single_worker(spec),
         max_steps=train.max_steps,
         overlap=train.overlap,
-        behavior=spec.behavior,
         waits_for_retries=waits_for_retries,
     )
 

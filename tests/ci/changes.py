@@ -43,7 +43,6 @@ OWNERS = {
     "ripieno/_api/steering.py": "search",
     "ripieno/_api/merge_function.py": "merge",
     "ripieno/_shared/ballots.py": "train",
-    "ripieno/_shared/behaviors.py": "compat",
     "ripieno/_shared/pass_planning/": "scripts",
     "ripieno/_shared/run_logging/": "tracking",
     "ripieno/testing/": "contract",

@@ -6,7 +6,6 @@ from typing import Annotated, ClassVar, Literal, TypeAlias
 
 from msgspec import Meta, structs
 
-from ripieno._shared import behaviors
 from ripieno.trainers.aggregation.aggregation_rule_interface import (
     AggregationResult,
     Cohort,
@@ -99,10 +98,11 @@ class FedLaw(Rule, frozen=True):
     fine_tune: FineTuneOption = False
 
     def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
-        from ripieno.trainers.aggregation.fedlaw_earlier_guards import combine_with_earlier_guards
         from ripieno.trainers.aggregation.fedlaw_model_selection import select_model
         from ripieno.trainers.training.federated_server_data import Proxy
 
-        if isinstance(proxy, Proxy) and behaviors.checks_fedlaw_by_loss(proxy.behavior):
-            return select_model(self, cohort, proxy)
-        return combine_with_earlier_guards(self, cohort, proxy)
+        if not isinstance(proxy, Proxy):
+            raise TypeError(
+                f"FedLAW got a {type(proxy).__name__} as its proxy data. Pass the one that your rule received"
+            )
+        return select_model(self, cohort, proxy)

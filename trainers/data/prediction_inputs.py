@@ -11,7 +11,6 @@ from typing import Any
 import pyarrow as pa
 from torch.utils.data import Subset
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.data.arrow.dataset import ArrowData
 from ripieno.trainers.data.arrow.memory_mapped_file import CACHE, map_data_file
@@ -70,9 +69,7 @@ def load_new_files(
         unread, strings = dataset.list_unread_columns(), dataset._strings
     names = unread if keep is None else keep
     tables = resolve_data_files(files, encoding) if names else []
-    if not behaviors.copies_kept_columns_verbatim(task._compute.behavior) and names:
-        return dataset, _map_columns(tables, names, strings)
-    verbatim = Verbatim(names, behaviors.keeps_leading_spaces(task._compute.behavior))
+    verbatim = Verbatim(names)
     if output_format != "parquet":
         return dataset, pa.table(
             {name: _copy_for_text(tables, name, strings, verbatim, output_format) for name in names}
@@ -185,7 +182,7 @@ def _copy_for_text(
     """Return a column for CSV or JSON Lines, in which each cell can have a type of its own."""
     formats = {detect_format(file.path) for file in files}
     if "JSON" in formats or ("CSV" in formats and output_format == "csv"):
-        return _map_columns(files, [name], JsonCells(verbatim, verbatim.leading_spaces), simplify=False)[name]
+        return _map_columns(files, [name], JsonCells(verbatim), simplify=False)[name]
     return _copy_cells(files, name, strings, verbatim)
 
 

@@ -15,11 +15,9 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, IterableDataset
 
-from ripieno._shared import behaviors
 from ripieno.trainers.data.batch_collation import CPU
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.rng_seeding import derive_seed, seed_shared_rngs
-from ripieno.trainers.stored_run_reading import get_reading_behavior
 
 P = TypeVar("P")
 
@@ -53,7 +51,7 @@ class Shards(Dataset[Any]):
         truncate: bool = False,
     ) -> None:
         self._parts, self._read = parts, read
-        self._truncates = truncate is True or not behaviors.rejects_long_shards(get_reading_behavior())
+        self._truncates = truncate is True
         self._read_s = 0.0  # of the slowest shard so far
         self._sizes = [samples] * len(parts) if isinstance(samples, int) else list(samples)
         if len(self._sizes) != len(parts) or min(self._sizes, default=0) < 1:

@@ -14,7 +14,6 @@ from msgspec import structs
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.distributed.backend_interface import Backend
@@ -147,7 +146,7 @@ class Gang:
         Cost: 0.5 s per GB of frozen parameters that differ from those of Task.model.
         """
         frozen = {name.partition(".")[2]: tensor for name, tensor in select_frozen_overrides(weights).items()}
-        if training.precision == "float16" and behaviors.bypasses_backend_loss_scaler(context.task._compute.behavior):
+        if training.precision == "float16":
             training = structs.replace(training, precision="float32")  # or DeepSpeed would add its own loss scaler
 
         def build_whole(task: Task) -> nn.Module:

@@ -37,7 +37,6 @@ from ripieno.trainers.operations.batch_gradient import (
     GradientParams,
     make_metrics,
     require_finite,
-    with_whole_retries,
 )
 from ripieno.trainers.operations.evaluate import EvaluateParams, compute_validation_metrics, make_evaluation_result
 from ripieno.trainers.operations.federate.client_state import enter_client
@@ -170,7 +169,6 @@ def _initialize_weights(request: TrialParams, context: Context, ranks: Ranks) ->
     return ranks.broadcast_tensors(buffers)
 
 
-@with_whole_retries
 def compute_gradient(
     inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context, gang: Gang
 ) -> Outputs:
@@ -197,7 +195,6 @@ def compute_gradient(
     return {"gradient": value}, metrics
 
 
-@with_whole_retries
 def run_local_steps(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context, gang: Gang) -> Outputs:
     """Run the "local_steps" operation with each batch split among the ranks. At least one step is taken.
 

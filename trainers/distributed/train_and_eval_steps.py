@@ -14,7 +14,6 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from ripieno._shared import behaviors
 from ripieno._shared.pass_sizes import EVALUATION
 from ripieno.trainers.distributed import TRAINER
 from ripieno.trainers.distributed.backend_config import TrainerSettings
@@ -22,9 +21,8 @@ from ripieno.trainers.distributed.ddp_and_fsdp import FsdpBackend
 from ripieno.trainers.distributed.deepspeed_zero import ZeroBackend
 from ripieno.trainers.distributed.distributed_model import GangModel
 from ripieno.trainers.distributed.rank_collectives import Ranks
-from ripieno.trainers.distributed.weight_recasting import recast_products, recast_weights
+from ripieno.trainers.distributed.weight_recasting import recast_weights
 from ripieno.trainers.errors import ModelUnsupported
-from ripieno.trainers.hooks.task_hooks import has_hook
 from ripieno.trainers.operations.evaluate import collect_metrics, compare_metrics
 from ripieno.trainers.operations.operation_interface import Json
 from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
@@ -66,15 +64,10 @@ def compute_gang_norm2(value: Tensors, ranks: Ranks) -> float:
     return float(ranks.broadcast_object(squared_norm(value[PARAMETERS]) if ranks.rank == 0 else None))
 
 
-def _free_casts(
-    model: GangModel, precision: str, context: Context, *, is_training: bool
-) -> AbstractContextManager[None]:
+def _free_casts(model: GangModel, precision: str, *, is_training: bool) -> AbstractContextManager[None]:
     """Return `recast_weights` where it is needed. It changes the rounding of a weight that is used twice."""
     is_needed = precision != "float32" and isinstance(model.engine, FsdpBackend)
-    behavior = context.task._compute.behavior
-    if not (is_needed and behaviors.recasts_fsdp_weights(behavior)):
-        return nullcontext()
-    return recast_weights(is_training=is_training) if behaviors.observes_weight_casts(behavior) else recast_products()
+    return recast_weights(is_training=is_training) if is_needed else nullcontext()
 
 
 class GangStep(TrainingStep):
@@ -89,7 +82,7 @@ class GangStep(TrainingStep):
 
     def apply_gradient(self, progress: float = 1.0) -> None:
         super().apply_gradient(progress)
-        for parameter in self.parameters if self.hooks and has_hook(self.context.task, "after_step") else ():
+        for parameter in self.parameters if self.hooks and self.context.task._defines_hook("after_step") else ():
             torch.distributed.broadcast(parameter.detach(), 0)  # the hook may have read buffers, which differ by rank
 
     def seed_rngs(self, work_id: int) -> AbstractContextManager[None]:
@@ -127,7 +120,7 @@ class GangStep(TrainingStep):
 
     def _forward(self, indices: Tensor, batch: Any = None) -> tuple[Tensor, Scalar]:
         is_compiled = self.context.task._compute.compile is not None  # the compiler chooses what to save
-        with nullcontext() if is_compiled else _free_casts(self.model, self.precision, self.context, is_training=True):
+        with nullcontext() if is_compiled else _free_casts(self.model, self.precision, is_training=True):
             loss, weight = self.model.engine.model(partial(super()._forward, indices, batch))
         return loss, weight
 
@@ -190,7 +183,7 @@ class _GangShares(Shares):
 def collect_across_ranks(model: GangModel, split: Split, samples: range, context: Context, ranks: Ranks) -> MetricState:
     """Run `collect_metrics` with the samples split among the ranks. Every rank gets the combined result."""
     own = ranks.select_samples(torch.tensor(samples)).tolist()
-    with _free_casts(model, context.evaluation_precision, context, is_training=False):
+    with _free_casts(model, context.evaluation_precision, is_training=False):
         if context.division.is_compared(EVALUATION):  # all ranks compare the same samples, and keep the verdict
             compare_metrics(model, split, torch.tensor(samples), context, model.loss_module)
         collected = collect_metrics(

@@ -19,7 +19,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
-from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
@@ -28,11 +27,6 @@ from ripieno._shared.private_names import get_private
 
 TO_COPY = get_private(torch, "ops.aten._to_copy.default")
 OPERATION = type(TO_COPY)
-
-PRODUCTS = frozenset(
-    ("linear", "matmul", "__matmul__", "mm", "bmm", "addmm", "baddbmm", "multi_head_attention_forward")
-) | {f"conv{kind}{dimensions}d" for kind in ("", "_transpose") for dimensions in (1, 2, 3)}
-"""Functions whose weights autocast lowers on every device."""
 
 
 @contextmanager
@@ -46,14 +40,6 @@ def recast_weights(*, is_training: bool = True) -> Iterator[None]:
             yield
     finally:
         torch.set_autocast_cache_enabled(was_cached)
-
-
-@contextmanager
-def recast_products() -> Iterator[None]:
-    """The form of `recast_weights` in runs without `behaviors.observes_weight_casts`, whose rounding differs."""
-    sources = WeakIdKeyDictionary()
-    with _ProductCasts(sources), _save_sources(sources):
-        yield
 
 
 class _CastObserver(TorchDispatchMode):
@@ -80,26 +66,6 @@ class _CastObserver(TorchDispatchMode):
             for changed in filter(_is_dense, tree_leaves((args, kwargs))):
                 self._sources.pop(changed.untyped_storage(), None)
         return result
-
-
-class _ProductCasts(TorchFunctionMode):
-    """Casts weights before autocast does, to know the source of each cast."""
-
-    def __init__(self, sources: WeakIdKeyDictionary) -> None:
-        super().__init__()
-        self._sources = sources
-
-    def __torch_function__(self, func: Any, types: object, args: Any = (), kwargs: Any = None) -> Any:
-        if getattr(func, "__name__", "") in PRODUCTS:
-            return func(*map(self._cast, args), **{name: self._cast(value) for name, value in (kwargs or {}).items()})
-        return func(*args, **(kwargs or {}))
-
-    def _cast(self, value: Any) -> Any:
-        if not (_is_weight(value) and torch.is_autocast_enabled(value.device.type)):
-            return value
-        cast = value.to(torch.get_autocast_dtype(value.device.type))
-        self._sources[cast.untyped_storage()] = value.detach()
-        return cast
 
 
 def _save_sources(sources: WeakIdKeyDictionary) -> saved_tensors_hooks:

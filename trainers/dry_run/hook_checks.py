@@ -26,7 +26,7 @@ from ripieno.trainers.hooks.step_hooks import (
     step_with_hooks,
     strip_memory,
 )
-from ripieno.trainers.hooks.task_hooks import call_initialise, has_hook, iter_first_epoch, store_weights
+from ripieno.trainers.hooks.task_hooks import call_initialise, iter_first_epoch, store_weights
 from ripieno.trainers.optimizing.optimizer_construction import export_optimizer_state, load_optimizer_state
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.losses import run_batch_backward
@@ -56,14 +56,14 @@ TakeStep: TypeAlias = Callable[[Context, FlatStep, Tensors], Tensors]
 
 def check_hooks(context: Context, plan: DryRunPlan, pair: ModelPair, gradient_samples: Mapping[Split, Tensor]) -> None:
     """Call each hook twice with equal inputs. Each of `gradient_samples` gives a gradient. Raises CheckFailed."""
-    if has_hook(context.task, "initialise"):
+    if context.task._defines_hook("initialise"):
         _check_initialise(context, pair, Split.VALIDATION if plan.federated else Split.TRAIN)
     if not has_step_hooks(context.task):
         return
     gradient, inner = _compute_gradient(context, pair, gradient_samples), plan.optimizers["optimizer"]
     outer = plan.optimizers.get("server_optimizer" if plan.federated else "outer_optimizer")
     has_local_steps = plan.federated or outer is not None
-    if has_local_steps and has_hook(context.task, "after_step"):
+    if has_local_steps and context.task._defines_hook("after_step"):
         _check_steps(context, plan, inner, pair.first, gradient, _take_local_step)
     _check_steps(context, plan, outer if has_local_steps else inner, pair.first, gradient, _take_flat_step)
 

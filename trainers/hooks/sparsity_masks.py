@@ -10,7 +10,6 @@ from torch import Tensor
 from ripieno.trainers.hooks.dynamic_sparse_training import select_largest
 from ripieno.trainers.hooks.hook_parameter_selection import select_parameters
 from ripieno.trainers.hooks.step_hooks import HOOK
-from ripieno.trainers.hooks.task_hooks import has_hook
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.weights.flat_parameter_layout import BUFFER, PARAMETERS, Layout
@@ -21,7 +20,7 @@ UNMASKED = HOOK + "unmasked_average."
 
 
 def may_have_masks(task: Task) -> bool:
-    return task._compute.hooks.sparse is not None or has_hook(task, "after_step")
+    return task._compute.hooks.sparse is not None or task._defines_hook("after_step")
 
 
 def mask_average(average: Tensors, newest: Tensors, task: Task) -> Tensors:

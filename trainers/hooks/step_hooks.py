@@ -23,7 +23,6 @@ from ripieno.trainers.hooks.layer_statistics_logging import LayerWatch
 from ripieno.trainers.hooks.task_hooks import (
     call_after_step,
     call_initialise,
-    has_hook,
     iter_first_epoch,
     store_weights,
 )
@@ -49,7 +48,7 @@ LOAD = "_ripieno_load"
 
 def has_step_hooks(task: Task) -> bool:
     options = task._compute.hooks
-    return options.sparse is not None or options.watch is not None or has_hook(task, "after_step")
+    return options.sparse is not None or options.watch is not None or task._defines_hook("after_step")
 
 
 def strip_memory(state: Tensors) -> Tensors:
@@ -61,7 +60,7 @@ def strip_memory(state: Tensors) -> Tensors:
 
 def initialize_weights(arguments: Mapping[str, Any], weights: Tensors, split: Split, context: Context) -> Tensors:
     """Apply `Task.initialise` with batches of `split`, and the first masks, to a run's initial weights."""
-    if has_hook(context.task, "initialise"):
+    if context.task._defines_hook("initialise"):
         model = context.find_model_with_base(arguments) or context.new_model(arguments)
         weights = call_initialise(model, weights, iter_first_epoch(context, split), context)
     if (sparse := context.task._compute.hooks.sparse) is not None:
@@ -75,7 +74,7 @@ class _Hooks:
 
     def __init__(self, model: TrainedModel, context: Context, memory: dict[str, Tensor], local: bool) -> None:
         self._model, self._context, self._memory, self._local = model, context, memory, local
-        self._has_task_hook, options = has_hook(context.task, "after_step"), context.task._compute.hooks
+        self._has_task_hook, options = context.task._defines_hook("after_step"), context.task._compute.hooks
         self._sparse = self._watch = None
         if options.sparse is not None and not local:
             self._sparse = DynamicSparsity(options.sparse, model.layout, context.seed, memory)

@@ -14,16 +14,10 @@ from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
 from ripieno.trainers.tasks.after_step_context import Step
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.device_transfer import Scalar
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, is_storable
 from ripieno.trainers.training.epoch_batches import count_blocks, get_block
 from ripieno.trainers.training.worker_context import Context
-
-
-def has_hook(task: Task, name: str) -> bool:
-    """Return whether the run calls the task's method `name`."""
-    return task._compute.hooks.enabled and task._defines_hook(name)
 
 
 def call_after_step(module: nn.Module, step: Step, context: Context) -> dict[str, Scalar]:

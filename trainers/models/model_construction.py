@@ -25,7 +25,6 @@ from ripieno.trainers.models.reserved_kwarg_names import (
     strip_freeze_patterns,
 )
 from ripieno.trainers.models.supernet_module import Supernet
-from ripieno.trainers.stored_run_reading import read_as
 from ripieno.trainers.tasks.configured_optimizer import Length
 from ripieno.trainers.tasks.data_seeding import call_model
 from ripieno.trainers.tasks.output_kinds import OUTPUT_KINDS
@@ -48,7 +47,7 @@ def build_model(task: Task, arguments: Mapping[str, Any]) -> nn.Module:
         largest = {name: value for name, value in arguments.items() if name != COVERING}
         changed = (({**largest, **changes}, removed) for changes, removed in arguments[COVERING])
         others = [{name: value for name, value in given.items() if name not in removed} for given, removed in changed]
-        return Supernet(partial(build_model, task), [*others, largest], task._compute.behavior)
+        return Supernet(partial(build_model, task), [*others, largest])
     if MEMBERS in arguments:
         members = [build_model(task, member) for member in arguments[MEMBERS]]
         _require_same_classes(members)
@@ -59,8 +58,7 @@ def build_model(task: Task, arguments: Mapping[str, Any]) -> nn.Module:
                 return Quantiles(members, task.quantiles)
             return Stacked(members, arguments[OUTPUTS], **options)
         return Ensemble(members, **options)
-    with read_as(task._compute.behavior):
-        model = call_model(task, strip_freeze_patterns(arguments))
+    model = call_model(task, strip_freeze_patterns(arguments))
     for pattern in arguments.get(FROZEN, ()):
         if pattern != UNCONFIGURED:
             _freeze(model, pattern)

@@ -14,7 +14,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from ripieno._shared import behaviors
 from ripieno.trainers.errors import ModelUnsupported
 from ripieno.trainers.models.packed_weights import Packing
 from ripieno.trainers.models.supernet_weight_slicing import Region, Share
@@ -77,17 +76,10 @@ class Supernet(nn.Module):
     Args:
         build: Builds the model with these arguments.
         covering: Arguments of architectures that together have every parameter in its largest shape, the largest last.
-        behavior: The run's behavior version.
     """
 
-    def __init__(
-        self,
-        build: Callable[[Mapping[str, Any]], nn.Module],
-        covering: Sequence[Mapping[str, Any]],
-        behavior: int = behaviors.BEHAVIOR,
-    ) -> None:
+    def __init__(self, build: Callable[[Mapping[str, Any]], nn.Module], covering: Sequence[Mapping[str, Any]]) -> None:
         super().__init__()
-        self._behavior = behavior
         self._build, self._largest, self._seed = build, covering[-1], torch.initial_seed()
         self._subnets: dict[str, _Subnet] = {}  # by their arguments, the selected one last
         self._shared: dict[str, nn.Parameter] = {}
@@ -97,7 +89,7 @@ class Supernet(nn.Module):
         initial: dict[str, Tensor] = {}
         packings: dict[str, Packing] = {}
         for arguments in reversed(covering):
-            for use in _list_uses(build(arguments), behavior):
+            for use in _list_uses(build(arguments)):
                 key = use.share.find_key(self._shapes)
                 name = self._names.setdefault(key, _make_unique(use.name, initial))
                 initial[name] = _pad_to_union(initial.get(name), use)
@@ -109,8 +101,6 @@ class Supernet(nn.Module):
     def select(self, arguments: Mapping[str, Any]) -> None:
         """Make this architecture the one that `bind` returns. Cost: builds the model, unless it is a recent one."""
         key = json.dumps(arguments, sort_keys=True)
-        if not behaviors.reuses_built_subnets(self._behavior):
-            self._subnets.clear()
         subnet = self._subnets.pop(key) if key in self._subnets else self._build_subnet(arguments)
         self._subnets[key] = subnet
         for owner, name, initial in subnet.buffers:  # a result must not depend on this worker's earlier steps
@@ -137,7 +127,7 @@ class Supernet(nn.Module):
 
     def locate(self, model: nn.Module) -> dict[int, SharedPart]:
         """Return the parts of the shared weights that an architecture uses, by the `id` of its parameters."""
-        return self._locate(list(_list_uses(model, self._behavior)))
+        return self._locate(list(_list_uses(model)))
 
     def _locate(self, uses: Sequence[_Use]) -> dict[int, SharedPart]:
         parts = {}
@@ -152,7 +142,7 @@ class Supernet(nn.Module):
     def _build_subnet(self, arguments: Mapping[str, Any]) -> _Subnet:
         with seed_shared_rngs(self._seed, torch.device("cpu")):
             model = self._build(arguments)
-        uses, device = list(_list_uses(model, self._behavior)), next(self.parameters()).device
+        uses, device = list(_list_uses(model)), next(self.parameters()).device
         parts = self._locate(uses)
         parameters: dict[int, tuple[SharedPart, list[_Slot]]] = {}
         for use in uses:
@@ -183,18 +173,17 @@ def find_unshared_parameter(
     build: Callable[[Mapping[str, Any]], nn.Module | None],
     covering: Sequence[Mapping[str, Any]],
     others: Sequence[Mapping[str, Any]],
-    behavior: int,
 ) -> str:
     """Describe a parameter of `others` that a supernet of `covering` lacks, or return "". Reads only shapes."""
     shapes: dict[str, tuple[int, ...]] = {}
     for model in map(build, reversed(covering)):
         if model is None:
             return ""
-        for use in _list_uses(model, behavior):
+        for use in _list_uses(model):
             key = use.share.find_key(shapes)
             shapes[key] = tuple(map(max, shapes.get(key, use.share.shape), use.share.shape))
     for arguments in others:
-        uses = [] if (model := build(arguments)) is None else [*_list_uses(model, behavior)]
+        uses = [] if (model := build(arguments)) is None else [*_list_uses(model)]
         for use in _list_first_uses(uses):
             if not _is_covered(use.share, shapes):
                 return _describe_unshared(use, arguments)
@@ -236,12 +225,12 @@ def _make_unique(name: str, taken: Mapping[str, Tensor]) -> str:
     return f"{path}.variant{len(taken)}.{leaf}".lstrip(".") if name in taken else name
 
 
-def _list_uses(model: nn.Module, behavior: int) -> Iterator[_Use]:
+def _list_uses(model: nn.Module) -> Iterator[_Use]:
     for path, owner in model.named_modules():
         for leaf, parameter in owner._parameters.items():
             if parameter is not None and parameter.requires_grad:
                 name = f"{path}.{leaf}".lstrip(".")
-                yield _Use(owner, name, parameter, Share.create(name, parameter.shape, owner, behavior))
+                yield _Use(owner, name, parameter, Share.create(name, parameter.shape, owner))
 
 
 def _pad_to_union(known: Tensor | None, use: _Use) -> Tensor:

@@ -20,7 +20,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
-from ripieno._shared import behaviors
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.models.packed_weights import GROUPED, Packing, find_packing
 from ripieno.trainers.tensors.float64_downcasting import round_to_dtype
@@ -46,10 +45,9 @@ class Share:
     packing: Packing
 
     @classmethod
-    def create(cls, name: str, shape: Sequence[int], owner: nn.Module | None, behavior: int) -> Share:
+    def create(cls, name: str, shape: Sequence[int], owner: nn.Module | None) -> Share:
         kernel = shape[2:] if isinstance(owner, _ConvNd) and name.endswith("weight") else ()
-        unpacks = behaviors.slices_packed_weights(behavior)
-        packing = find_packing(owner, name.rpartition(".")[2], shape) if unpacks else Packing()
+        packing = find_packing(owner, name.rpartition(".")[2], shape)
         parity = ("odd" if size % 2 else "even" for size in kernel)
         key = " ".join(filter(None, [name, type(owner).__name__, str(len(shape)), *parity, packing.kind]))
         return cls(key, packing.unpack(shape), len(kernel), packing)
@@ -86,12 +84,10 @@ class SubnetMapping:
     shares: tuple[Share, ...]
 
     @classmethod
-    def from_model(cls, model: FlatModel, behavior: int = behaviors.BEHAVIOR) -> SubnetMapping:
+    def from_model(cls, model: FlatModel) -> SubnetMapping:
         owners = dict(model.module.named_modules())
         owned = [(piece, owners.get(piece.name.rpartition(".")[0])) for piece in model.layout.pieces]
-        return cls(
-            model.layout, tuple(Share.create(piece.name, piece.shape, owner, behavior) for piece, owner in owned)
-        )
+        return cls(model.layout, tuple(Share.create(piece.name, piece.shape, owner) for piece, owner in owned))
 
     def regions(self, shapes: Mapping[str, Sequence[int]]) -> dict[str, Region]:
         """Return each parameter's slice of its shared tensor, given the shared tensors' shapes."""
@@ -103,13 +99,13 @@ class SubnetMapping:
         return [view.reshape(share.shape) for share, view in zip(self.shares, self.layout.views(flat), strict=True)]
 
 
-def grow_supernet(shared: Tensors, model: FlatModel, behavior: int = behaviors.BEHAVIOR) -> Tensors:
+def grow_supernet(shared: Tensors, model: FlatModel) -> Tensors:
     """Extend the shared weights to cover the model, initializing new elements from the model's weights.
 
     Start with {} and the largest model, so that narrow architectures inherit the widest one's smaller initial scale.
     Elements that no architecture has used yet are NaN.
     """
-    outline = SubnetMapping.from_model(model, behavior)
+    outline = SubnetMapping.from_model(model)
     grown = dict(shared)
     shapes = _get_shapes(shared)
     for share, own in zip(outline.shares, outline.split(model.weights()[PARAMETERS]), strict=True):

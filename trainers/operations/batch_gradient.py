@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Mapping
 from functools import partial
 from math import isfinite
 from typing import Any
@@ -11,7 +10,6 @@ from typing import Any
 import msgspec
 from torch import Tensor
 
-from ripieno._shared import behaviors
 from ripieno.trainers.errors import NonFinite
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.operations.search.autohas_subnet_rewards import Subnet, select_subnet
@@ -78,20 +76,6 @@ def make_metrics(step: TrainingStep, result: BatchResult, norm2: float) -> dict[
     metrics = {"loss": result.loss, "norm2": norm2, "samples": float(result.samples)}
     metrics |= {} if result.weight == result.samples else {"weight": result.weight}
     return metrics | ({"loss_scale": step.scale} if step.precision == "float16" else {})
-
-
-def with_whole_retries(kind: Callable[..., Outputs]) -> Callable[..., Outputs]:
-    """Wrap an operation so that old runs repeat all of it after a float16 overflow."""
-
-    def run(inputs: Mapping[str, Tensors], params: Mapping[str, Any], context: Context, *others: object) -> Outputs:
-        params = {**params, "fixed_scale": not behaviors.repeats_only_overflowed_pass(context.task._compute.behavior)}
-        while params["fixed_scale"] and params.get("loss_scale", 1) > 1:
-            with suppress(NonFinite):
-                return kind(inputs, params, context, *others)
-            params["loss_scale"] /= 2
-        return kind(inputs, params, context, *others)
-
-    return run
 
 
 def require_finite(metrics: Mapping[str, float], epoch: int, block: int) -> None:

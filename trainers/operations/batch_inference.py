@@ -11,7 +11,6 @@ import pyarrow as pa
 import torch
 from torch import nn
 
-from ripieno._shared import behaviors
 from ripieno.trainers.data.dataset_interface import read_raw_targets
 from ripieno.trainers.data.prediction_inputs import load_new_files
 from ripieno.trainers.errors import DataInvalid
@@ -53,7 +52,7 @@ class _Source:
     def __init__(self, request: PredictRowsParams, context: Context) -> None:
         self.task, self.split, self.kept = context.task, request.split, pa.table({})
         self.caches: dict[str, Any] = {}
-        self._is_checked = not behaviors.restores_target_units(context.task._compute.behavior)
+        self._is_checked = False
         if request.files:
             with context.for_work(0).randomness():
                 dataset, self.kept = load_new_files(

@@ -14,7 +14,6 @@ from ripieno.trainers.hooks.step_hooks import LoopHooks, strip_memory
 from ripieno.trainers.operations.batch_gradient import (
     make_metrics,
     require_finite,
-    with_whole_retries,
 )
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.optimizing.lr_schedules import Scheduled
@@ -64,7 +63,6 @@ class LocalStepsParams(BackwardOptions, frozen=True, kw_only=True):
         return context.iter_steps(Split.TRAIN, islice(steps, self.stop_after), self.micro_batch_size)
 
 
-@with_whole_retries
 def run_local_steps(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
     """Train from the weights w to w', and return the pseudo-gradient w - w'.
 

@@ -11,7 +11,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import one_hot
 
-from ripieno._shared import behaviors
 from ripieno.trainers.errors import PredictionsInvalid
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.operation_interface import Json, Outputs
@@ -86,9 +85,7 @@ def compute_predictions(
                     "class predictions are needed, but the task's targets are floats. For classification, use integer "
                     "class indices as targets"
                 )
-            outputs = context.task._compute_outputs(model.module, batch)
-            if not classes or behaviors.compares_classes_by_logits(context.task._compute.behavior):
-                outputs = get_logits(outputs)
+            outputs = get_logits(context.task._compute_outputs(model.module, batch))
             if not isinstance(outputs, Tensor):
                 raise PredictionsInvalid(f"the model returns {type(outputs).__name__} instead of a tensor")
             kind = "" if classes else _require_known_kind(context.task, model.module, batch, outputs)

@@ -6,12 +6,12 @@ import csv
 import re
 import sys
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, islice, tee
 from math import isclose
 from pathlib import Path
-from typing import IO, Any, NamedTuple, Self
+from typing import IO, Any, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -37,15 +37,8 @@ OTHER_MARK = {".": ",", ",": "."}
 class Verbatim(tuple[str, ...]):
     """Columns to read as strings that also keep the spaces within their quotes and at their ends.
 
-    With `leading_spaces`, unquoted cells keep those too, unless the header has a space after each separator.
+    Unquoted cells keep those too, unless the header has a space after each separator.
     """
-
-    leading_spaces: bool
-
-    def __new__(cls, names: Iterable[str], leading_spaces: bool = False) -> Self:
-        columns = super().__new__(cls, names)
-        columns.leading_spaces = leading_spaces
-        return columns
 
 
 class Row(NamedTuple):
@@ -79,7 +72,7 @@ def read_delimited(file: Path, strings: Collection[str] = (), encoding: str = EN
         separator = _detect_separator(text, file)
         quoted = _detect_quoting(text, file, separator)
         rows = _iterate_rows(text, file, separator, quoted)
-        if isinstance(strings, Verbatim) and strings.leading_spaces:
+        if isinstance(strings, Verbatim):
             rows = _restore_leading_spaces(rows, separator, quoted)
         cells, lines = _read_cells(rows, file, strings if isinstance(strings, Verbatim) else ())
     finally:

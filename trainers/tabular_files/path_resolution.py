@@ -11,11 +11,9 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 from urllib.parse import unquote
 
-from ripieno._shared import behaviors
 from ripieno._shared.run_logging.data_files import report_data_files
 from ripieno._shared.uri_detection import describe_uri
 from ripieno.trainers.errors import DataInvalid
-from ripieno.trainers.stored_run_reading import UNDECLARED, get_reading_behavior
 
 Paths: TypeAlias = str | Path | Sequence[str | Path]
 """A file, a glob or a folder, or a list of these."""
@@ -62,8 +60,6 @@ def resolve_data_files(path: Paths, encoding: str = ENCODING) -> list[DataFile]:
         if not path:
             raise DataInvalid("[]", "the list of data files is empty; give at least one path")
         return [file for item in path for file in resolve_data_files(item, encoding)]
-    if encoding == ENCODING and not behaviors.requires_declared_encoding(get_reading_behavior()):
-        encoding = UNDECLARED
     if why := describe_uri(path):
         raise DataInvalid("path", why)
     root = Path(path).expanduser()

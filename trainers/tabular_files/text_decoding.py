@@ -9,7 +9,6 @@ from pathlib import Path
 import pyarrow as pa
 
 from ripieno.trainers.errors import DataInvalid
-from ripieno.trainers.stored_run_reading import UNDECLARED, recall_encoding
 from ripieno.trainers.tabular_files.path_resolution import COMPRESSIONS, ENCODING
 
 FIX = 'Save the file as UTF-8, or name its encoding: encoding="cp1250" in Python, --encoding cp1250 in a command'
@@ -26,7 +25,6 @@ def open_text(file: Path, encoding: str = ENCODING) -> io.TextIOWrapper:
             content: bytes = stream.read()
     except (OSError, pa.ArrowException) as error:
         raise DataInvalid(str(file), f"cannot be read ({error})") from error
-    encoding = recall_encoding(content) if encoding == UNDECLARED else encoding
     try:
         text = content.decode(encoding)
     except UnicodeDecodeError as error:

@@ -10,8 +10,6 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from ripieno._shared import behaviors
-
 HOOK_ARGUMENTS = {"after_step": ("model", "step"), "initialise": ("model", "batches")}
 """The hooks of a training and their arguments."""
 
@@ -42,7 +40,7 @@ class Step:
 
 
 @lru_cache(maxsize=8)
-def has_hook_signature(method: Callable[..., Any], name: str, behavior: int) -> bool:
+def has_hook_signature(method: Callable[..., Any], name: str) -> bool:
     """Return whether a bound method takes the hook's arguments by position.
 
     It does not if they would fill an optional parameter of another name, or one that has the other argument's name.
@@ -54,6 +52,4 @@ def has_hook_signature(method: Callable[..., Any], name: str, behavior: int) -> 
     except TypeError, ValueError:
         return False
     renamed = [signature.parameters[key] for key, value in bound.items() if key.strip("_") not in (value, "args", "")]
-    if behaviors.calls_hooks_by_position(behavior):
-        return all(found.default is found.empty and found.name.strip("_") not in names for found in renamed)
-    return not renamed if name in HOOK_ARGUMENTS else tuple(key.strip("_") for key in signature.parameters) == names
+    return all(found.default is found.empty and found.name.strip("_") not in names for found in renamed)

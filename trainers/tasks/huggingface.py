@@ -15,7 +15,6 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.errors import PredictionsInvalid
 from ripieno.trainers.model_interface import ModelInterface, find_order, list_label_names
@@ -305,7 +304,7 @@ class HuggingFaceTask(Task):
         is_default = not (self._overrides("predict") or self._overrides("collate"))
         predicts = self._predicted_targets is not None and is_default
         reads_texts = self._objective in ("causal", "answering")
-        if predicts and reads_texts and behaviors.predicts_from_row_texts(self._compute.behavior):
+        if predicts and reads_texts:
             batch[ROWS] = [read_row(self, sample) for sample in samples]
         return batch
 
@@ -443,7 +442,7 @@ class HuggingFaceTask(Task):
 
     @property
     def _aligns_classes(self) -> bool:
-        return behaviors.aligns_head_classes(self._compute.behavior) and not self._has_earlier_model
+        return not self._has_earlier_model
 
     @property
     def _checkpoint_classes(self) -> list[str]:
@@ -546,8 +545,7 @@ class HuggingFaceTask(Task):
     def _call_model(self, model: nn.Module, inputs: Mapping[str, Any]) -> Any:
         """Call the model. Audio clips are evaluated one by one, as in serving, since padding changes results."""
         is_padded = self._media_kind == "audio" and "input_values" in inputs and "attention_mask" in inputs
-        splits_batch = is_padded and behaviors.evaluates_audio_unpadded(self._compute.behavior)
-        if not splits_batch or self._compute.shards_weights:
+        if not is_padded or self._compute.shards_weights:
             with self._omit_cache(model):
                 return model(**inputs)
         parts = [
@@ -559,7 +557,7 @@ class HuggingFaceTask(Task):
 
     def _omit_cache(self, model: nn.Module) -> AbstractContextManager[None]:
         """Keep no keys and values in a pass without gradients, where they would outweigh all other activations."""
-        if torch.is_grad_enabled() or not behaviors.evaluates_without_cache(self._compute.behavior):
+        if torch.is_grad_enabled():
             return nullcontext()
         return _disable_cache(model)
 

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 from jinja2 import TemplateError
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.model_interface import count_common
 from ripieno.trainers.standalone_predictor import (
@@ -86,19 +85,19 @@ def encode_conversation(task: HuggingFaceTask, row: Mapping[str, Any], column: s
     return {"input_ids": ids[kept], "labels": labels[kept]}
 
 
-def _split_answers(task: HuggingFaceTask, messages: list[Any]) -> tuple[list[int], list[int]]:
+def _split_answers(messages: list[Any]) -> tuple[list[int], list[int]]:
     """Return the positions of the assistant's turns that are learned, and of those with the weight 0."""
     learned: list[int] = []
     skipped: list[int] = []
     for number, message in enumerate(messages):
-        weight = message.get("weight") if behaviors.honors_message_weights(task._compute.behavior) else None
+        weight = message.get("weight")
         if weight not in (None, 0, 1):
             raise ValueError(
                 f"message {number + 1} has the weight {weight!r:.60}, but a weight must be 0 (context only) or 1"
             )
         if message["role"] == "assistant":
             (skipped if weight == 0 else learned).append(number)
-        elif weight and behaviors.rejects_garbled_chats(task._compute.behavior):
+        elif weight:
             raise ValueError(
                 f"message {number + 1} is a {message['role']!r} turn with the weight 1, but only the assistant's turns "
                 "are learned; remove that weight, or set it to 0"
@@ -118,12 +117,11 @@ def _mark_answers(
 ) -> tuple[list[int], list[Any]]:
     """Return a conversation's tokens, and which of them are learned."""
     tokenizer = task.tokenizer
-    learned, skipped = _split_answers(task, messages)
+    learned, skipped = _split_answers(messages)
     apply = partial(tokenizer.apply_chat_template, **arguments)
     render = partial(apply, tokenize=False)
     text = render(messages)
-    if behaviors.rejects_garbled_chats(task._compute.behavior):
-        _reject_printed_values(render, messages, text)
+    _reject_printed_values(render, messages, text)
     tagged = None
     if re.search(r"\{%-?\s*generation\s*-?%\}", tokenizer.get_chat_template(tools=arguments["tools"])):
         tagged = apply(messages, return_dict=True, return_assistant_tokens_mask=True)

@@ -9,7 +9,6 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from ripieno._shared import behaviors
 from ripieno.trainers.standalone_predictor import continue_prompts, extract_answer, find_span
 from ripieno.trainers.tasks.default_prediction_columns import (
     Targets,
@@ -111,8 +110,7 @@ def predict_batch(
         texts = [[row[column] for column in task.text] for row in rows] if has_text else []
         return answer(outputs, inputs, task.tokenizer, texts)
     if objective == "causal" and labels is not None:
-        is_from_files = task._predicted_targets and task._predicted_targets.from_files
-        is_prompt = is_from_files and behaviors.predicts_from_row_texts(task._compute.behavior)
+        is_prompt = task._predicted_targets and task._predicted_targets.from_files
         scores = score_tokens(outputs.logits[:, :-1], labels[:, 1:])
         return generate(task, model, inputs, None) | scores if is_prompt else scores
     if objective == "masked" and labels is not None:

@@ -11,7 +11,6 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor, nn
 
-from ripieno._shared import behaviors
 from ripieno.trainers.errors import PredictionsInvalid
 from ripieno.trainers.standalone_predictor import (
     INDEPENDENT_LOGITS,
@@ -36,7 +35,7 @@ Probe: TypeAlias = Callable[[Tensor], float]
 
 
 def find_output_kind(task: Any, model: nn.Module, batch: Any, outputs: Any) -> str:
-    """Return one of `OUTPUT_KINDS`, or UNKNOWN_OUTPUTS. It is "" in runs before behavior 7, which read the targets.
+    """Return one of `OUTPUT_KINDS`, or UNKNOWN_OUTPUTS. It is "" if the outputs have no tensor of scores.
 
     The task may state it, or the trained model's description. Otherwise its loss is tried on made-up outputs.
 
@@ -48,7 +47,7 @@ def find_output_kind(task: Any, model: nn.Module, batch: Any, outputs: Any) -> s
     Cost: Up to five calls of a custom loss, once for each task and class of model.
     """
     scores = get_logits(outputs)
-    if not behaviors.decides_output_kind(task._compute.behavior) or not isinstance(scores, Tensor):
+    if not isinstance(scores, Tensor):
         return ""
     if task.output_kind is not None:
         _require_stated_kind(task, scores)

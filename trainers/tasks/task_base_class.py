@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -12,14 +11,13 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, default_collate
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import WarningText, log_declared
 from ripieno.trainers.model_execution_options import ComputeOptions
 from ripieno.trainers.model_interface import ModelInterface
 from ripieno.trainers.standalone_predictor import LOGITS, VALUES
 from ripieno.trainers.tasks.after_step_context import CLIENT_ARGUMENTS, HOOK_ARGUMENTS, Step, has_hook_signature
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.default_prediction_columns import Targets, make_columns_with_logits, make_default_columns
+from ripieno.trainers.tasks.default_prediction_columns import Targets, make_columns_with_logits
 from ripieno.trainers.tasks.example_model_inputs import Call, record_call, record_inference_call, record_prediction_call
 from ripieno.trainers.tasks.metrics import (
     MetricValue,
@@ -316,11 +314,9 @@ class Task(ABC):
         outputs = model(*call.args, **call.kwargs)
         targets = self.select_batch_targets(batch)
         classifies = type(self).loss is Task.loss and not self.quantiles
-        with_logits = behaviors.adds_class_columns_for_logits(self._compute.behavior)
-        make_columns = make_columns_with_logits if with_logits else make_default_columns
         kind = find_output_kind(self, model, batch, outputs)
         known = (self._predicted_targets or Targets())._replace(kind=kind, has_quantiles=bool(self.quantiles))
-        return make_columns(outputs, targets, known, classifies=classifies)
+        return make_columns_with_logits(outputs, targets, known, classifies=classifies)
 
     def load_files(self, files: Sequence[Path]) -> Dataset[Any] | None:
         """Load new files for the verb `predict`.
@@ -364,14 +360,11 @@ class Task(ABC):
     def _overrides_hook(self, name: str) -> bool:
         """Return whether the task has its own method with a hook's name, whatever its arguments."""
         method = getattr(self, name)
-        is_method = inspect.isroutine(method) or (
-            callable(method) and behaviors.calls_hooks_by_position(self._compute.behavior)
-        )
-        return is_method and getattr(method, "__func__", None) is not getattr(Task, name)
+        return callable(method) and getattr(method, "__func__", None) is not getattr(Task, name)
 
     def _defines_hook(self, name: str) -> bool:
         """Return whether the task has its own hook, which can be called."""
-        return self._overrides_hook(name) and has_hook_signature(getattr(self, name), name, self._compute.behavior)
+        return self._overrides_hook(name) and has_hook_signature(getattr(self, name), name)
 
     _defines_client_method = _defines_hook
 

@@ -14,7 +14,6 @@ from ripieno.trainers.errors import ArgumentInvalid, TaskInvalid
 from ripieno.trainers.model_execution_options import ComputeOptions
 from ripieno.trainers.model_interface import ModelInterface
 from ripieno.trainers.rng_seeding import seed_rngs
-from ripieno.trainers.stored_run_reading import read_as
 from ripieno.trainers.tasks.class_import_by_name import CPU, PATH_SEPARATOR, ImportPathError, import_object
 from ripieno.trainers.tasks.flower.flower_task import FlowerTask, is_flower_app, wrap_flower_app
 from ripieno.trainers.tasks.task_base_class import Task
@@ -35,10 +34,8 @@ def load_task(given: str, folders: Sequence[Path] = (), compute: ComputeOptions 
             by the user's module pass through.
     """
     sys.path[:0] = [name for folder in folders if (name := str(folder.resolve())) not in sys.path]
-    behavior = (compute or ComputeOptions()).behavior
     try:
-        with read_as(behavior):
-            task_class = import_object(given)
+        task_class = import_object(given)
     except ImportPathError as error:
         raise TaskInvalid(given, str(error)) from error
     module_name, _, class_name = given.partition(PATH_SEPARATOR)
@@ -55,7 +52,7 @@ def load_task(given: str, folders: Sequence[Path] = (), compute: ComputeOptions 
             f"Ripieno creates {class_name} without arguments, so every argument of its __init__ needs a default value",
         )
     # the same RNG state whether or not the module was already imported
-    with seed_rngs(0, CPU), intercept_exits(), read_as(behavior):
+    with seed_rngs(0, CPU), intercept_exits():
         task: Task = task_class()
     if isinstance(task, FlowerTask):
         task._import_path = given

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple, TypeGuard
 import torch
 from torch import Tensor
 
-from ripieno._shared import behaviors
 from ripieno.trainers.data.proxy_sampling import ProxySamples
 from ripieno.trainers.models.batch_norm_statistics import find_batch_norms, update_batch_norm
 from ripieno.trainers.models.flat_parameters import FlatModel
@@ -175,14 +174,10 @@ class Proxy:
         matched = replace(self, balanced=False).drawn
         return matched.weights is not None and matched.majority < 1
 
-    @property
-    def behavior(self) -> int:
-        return self.context.task._compute.behavior
-
     def _compute_losses(self, weights: Tensors, groups: Sequence[Tensor]) -> list[float]:
         """Return the mean loss of each group of sample indices."""
-        if behaviors.checks_fedlaw_by_loss(self.behavior):  # a loss that calls squeeze() fails on one sample
-            groups = [group.repeat(2) if len(group) == 1 else group for group in groups]
+        # A loss that calls squeeze() fails on one sample.
+        groups = [group.repeat(2) if len(group) == 1 else group for group in groups]
         if self.uses_batch_statistics:
             groups = [self._avoid_single_sample(group) for group in groups]
         module = self._load_for_evaluation(weights).module

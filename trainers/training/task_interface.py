@@ -10,7 +10,6 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
-from ripieno._shared import behaviors
 from ripieno._shared.run_logging import mute_logging
 from ripieno.trainers.data.arrow.transform_recording import get_rng_states
 from ripieno.trainers.data.batch_collation import load_batch
@@ -38,12 +37,12 @@ def describe_task(context: Context, module: nn.Module | None) -> ModelDescriptio
     """Return the part of a model's description that needs its task and data."""
     task = context.task
     labels = task.label_config if isinstance(task, HuggingFaceTask) else None
-    if not behaviors.records_model_interface(task._compute.behavior) or task._compute.predicts:
+    if task._compute.predicts:
         return ModelDescription(labels=labels, interface=task._trained)
     interface = describe_interface(context, module)
     if module is not None and (kind := _describe_outputs(context, module)):
         interface = replace(interface, task=type(task).__name__, outputs=kind)
-    if interface.kind == "table" and behaviors.restores_target_units(task._compute.behavior):
+    if interface.kind == "table":
         inverse, problem = describe_targets(context, module)
         interface = replace(interface, describes_targets=True, target_inverse=inverse, target_problem=problem)
         interface = replace(interface, classifies=interface.classifies and not task.quantiles)
@@ -55,8 +54,6 @@ def describe_task(context: Context, module: nn.Module | None) -> ModelDescriptio
 def _describe_outputs(context: Context, module: nn.Module) -> str:
     """Return what a model returns, unless its task implies that. A large one is left to the worker that predicts."""
     task = context.task
-    if not behaviors.decides_output_kind(task._compute.behavior):
-        return ""
     if task.output_kind is not None or task._imply_output_kind(module):
         return task.output_kind or ""
     parameters = sum(parameter.numel() for parameter in module.parameters())
@@ -127,9 +124,7 @@ def _describe_split(context: Context, split: Split) -> ModelInterface:
     task, data = context.task, context.dataset(split)
     if not isinstance(task, HuggingFaceTask):
         interface = describe_dataset(data)
-        if not behaviors.restores_target_units(task._compute.behavior):
-            interface = replace(interface, target_probe=[])
-        elif interface.prepared_by:
+        if interface.prepared_by:
             with suppress(Exception):  # from the user's code, which will raise it again during the real work
                 table = unwrap_subsets(data)
                 if interface.transform == Transform() and table.transform:

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 import torch
 from torch import Tensor, nn, optim
 
-from ripieno._shared import behaviors
 from ripieno._shared.loss_scale import INITIAL_SCALE, LossScale
 from ripieno._shared.pass_sizes import TRAINING
 from ripieno.trainers.errors import Interrupted
@@ -46,10 +45,9 @@ SCALER = "hook.loss_scale"
 
 
 class BackwardOptions(TrainOptions, frozen=True, kw_only=True):
-    """The options in `train`, where the engine keeps the `loss_scale`. With `fixed_scale`, no step is repeated."""
+    """The options in `train`, where the engine keeps the `loss_scale`."""
 
     loss_scale: float = 1.0
-    fixed_scale: bool = False
 
 
 class TrainedModel(Protocol):
@@ -138,13 +136,8 @@ class TrainingStep:
         self.precision = compute.precision if options.precision == "float32" else options.precision
         self.scale = given.loss_scale if given else INITIAL_SCALE if self.precision == "float16" else 1.0
         self._scaler = LossScale(self.scale)
-        self._retries = self.precision == "float16" and not (given and given.fixed_scale)
-        loads_without_autocast = behaviors.loads_batches_without_autocast(compute.behavior)
-        self._loading_precision = "float32" if loads_without_autocast else options.precision
-        self._forgets_scale = not behaviors.keeps_loss_scale(compute.behavior) and not given
-        may_accumulate = bool(given) and not behaviors.takes_float64_batches_whole(compute.behavior)
+        self._retries = self.precision == "float16"
         self._is_fixed = (options.micro_batch_size or 0) >= options.batch_size
-        self._always_accumulates = may_accumulate and self.parameters[0].dtype is torch.float64
 
     def run(self, batches: Iterable[Batch]) -> Iterator[BatchResult]:
         """Take one step per batch and yield its result. A non-finite loss ends the training without a step."""
@@ -177,11 +170,10 @@ class TrainingStep:
         restore_rngs = save_rngs(self.context.device)
         buffers = {name: buffer.clone() for name, buffer in self.model.buffers()}
         while (result := self._accumulate(indices)).measured[OVERFLOW] and isfinite(result.loss) and self.scale > 1:
-            self.scale /= 16 if self._forgets_scale else 2
+            self.scale /= 2
             self.model.load_buffers(buffers)
             restore_rngs()
-        if not self._forgets_scale:
-            self._scaler.record_step(self.scale)
+        self._scaler.record_step(self.scale)
         return result
 
     def apply_gradient(self, progress: float = 1.0) -> None:
@@ -203,7 +195,7 @@ class TrainingStep:
     def export_state(self) -> dict[str, Tensor]:
         """End the training. Return the state of the hooks and the loss scaler, to store with the optimizer's."""
         state = self.hooks.finish() if self.hooks else {}
-        if self._retries and not self._forgets_scale and not isinstance(self.options, BackwardOptions):
+        if self._retries and not isinstance(self.options, BackwardOptions):
             state[SCALER] = torch.tensor([self._scaler.scale, self._scaler.steps], dtype=torch.float64)
         return state
 
@@ -278,11 +270,11 @@ class TrainingStep:
             parameter.grad = None
 
     def _make_shares(self, indices: Tensor, parts: int) -> Shares:
-        is_whole = parts == 1 and not self._always_accumulates
+        is_whole = parts == 1
         return Shares(indices.numel(), is_whole=is_whole, may_read_late=is_whole and self.before_last is None)
 
     def _load_batch(self, indices: Tensor) -> Any:
-        with autocast(self._loading_precision, self.context.device):
+        with autocast("float32", self.context.device):
             return self.context.batch(self._split, indices)
 
     def _get_module(self) -> nn.Module:

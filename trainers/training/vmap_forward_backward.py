@@ -13,7 +13,6 @@ from torch.func import functional_call, vmap
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import default_collate
 
-from ripieno._shared import behaviors
 from ripieno.trainers.data.batch_collation import CPU, map_batch
 from ripieno.trainers.errors import NotVectorizable
 from ripieno.trainers.model_execution_options import ComputeOptions
@@ -143,14 +142,13 @@ def list_statistics(model: FlatModel) -> list[str]:
 
 def can_vmap(model: FlatModel, options: ComputeOptions) -> bool:
     """Return whether the vectorized pass honors these options and the model's layers."""
-    if behaviors.keeps_padding_rows(options.behavior) and any(map(_is_padded_embedding, model.module.modules())):
+    if any(map(_is_padded_embedding, model.module.modules())):
         return False  # `vmap` honors padding_idx only for the first client
     layers = find_batch_norms(model).values()
     if len(set(layers)) < len(layers) or any(layer.momentum is None for layer in layers):
         return False  # `functional_call` does not restore a layer with two names; a cumulative average calls `float`
     needs_loop = options.compile or options.activation_checkpointing or options.profile or options.loader.num_workers
-    allows_precision = options.precision == "float32" or not behaviors.vectorizes_only_float32(options.behavior)
-    return not needs_loop and allows_precision
+    return not needs_loop and options.precision == "float32"
 
 
 def _is_padded_embedding(layer: nn.Module) -> bool:

@@ -17,7 +17,6 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, default_collate
 
-from ripieno._shared import behaviors
 from ripieno._shared.pass_sizes import EVALUATION
 from ripieno.trainers.data.batch_collation import CPU, Collate, count_elements, load_batch, load_samples, move_batch
 from ripieno.trainers.data.batch_loader import BatchLoader
@@ -350,7 +349,7 @@ class Context:
         """Return the read-only order of the training samples in an epoch, int64 [samples]. Raises OrderInvalid."""
         count = self.samples(Split.TRAIN)
         if not are_draws_secret() and not has_custom_order(self.task, self.dataset(Split.TRAIN)):
-            if count > MAX_STORED_ORDER and self.task._compute.keyed_shuffle:
+            if count > MAX_STORED_ORDER:
                 return KeyedPermutation(count, derive_seed(self.seed, "epoch", epoch))
             return make_permutation(count, self.seed, epoch)
         seed = derive_seed(self.seed, "epoch", epoch)
@@ -464,7 +463,7 @@ class Context:
         micro_batch_size = self.division.get_training_size(micro_batch_size)
         seeded = ((indices, _derive_cached(self.seed, "transforms", epoch)) for epoch, indices in steps)
         for indices, seed in self._read_ahead(split, seeded, lambda step: self.split_step(step, micro_batch_size)):
-            self._steps.seed = seed if options.seed_batches else None
+            self._steps.seed = seed
             if options.profile is not None:
                 self._steps.profiler.begin_step(options.profile)
             yield indices
@@ -533,7 +532,7 @@ class Context:
         self.division.plan_evaluation(len(indices), self.evaluation_batch)
         parts = ((part, self.run_seed) for part in self._split_evaluation(indices))
         for part, seed in self._read_ahead(split, parts, lambda samples: [samples]):
-            yield len(part), self._load_batch(split, part, seed if self.task._compute.seed_batches else None)
+            yield len(part), self._load_batch(split, part, seed)
 
     def randomness(self) -> AbstractContextManager[None]:
         """Return a context manager that seeds the global RNGs from (seed, work id)."""
@@ -562,7 +561,7 @@ class Context:
     def whole_dataset(self, split: Split) -> Dataset[Any]:
         """Return the cached result of `Task.data`. Raises ClassesDiffer."""
         if split not in self._datasets:
-            with seed_shared_rngs(self.run_seed, self.device):  # for a stored run without a data seed
+            with seed_shared_rngs(self.run_seed, self.device):  # for a task without a data seed
                 data = conform_dataset(self.task, load_split(self.task, split, self.device))
             self._require_same_classes({**self._datasets, split: data})
             self._datasets[split] = data
@@ -571,7 +570,7 @@ class Context:
     def _require_same_classes(self, datasets: Mapping[Split, Dataset[Any]]) -> None:
         """`predict` needs no check, since it matches the labels to the model's classes by name."""
         task = self.task
-        if behaviors.compares_classes_of_splits(task._compute.behavior) and not task._compute.predicts:
+        if not task._compute.predicts:
             named = {f"{type(task).__name__}.data({split})": data for split, data in datasets.items()}
             require_same_classes(named, shares_head=not (task._has_custom_loss or task._has_custom_metrics))
 

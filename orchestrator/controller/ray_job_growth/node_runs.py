@@ -8,7 +8,7 @@ from math import inf
 from shutil import rmtree
 from typing import Any
 
-from ripieno._shared.behaviors import BEHAVIOR
+from ripieno._shared.run_format import FORMAT
 from ripieno.cluster.launchers import GPU_TYPE, ResourceRequest
 from ripieno.orchestrator.controller.node_pools import list_pool_choices, make_pool_name, parse_pool_labels
 from ripieno.orchestrator.controller.ray_job_growth.node_sizes import NodeSize
@@ -98,7 +98,7 @@ def _build_spec(job: Entry, selector: str, size: NodeSize, options: Mapping[str,
     ray_job = {key: value for key, value in command["ray"].items() if key in ("grows", "idle_s", "max_output_gb")}
     node = {"cpu": size.node.cpu, "gpu": size.node.gpu, "memory_gb": size.node.memory_gb}
     return {
-        "behavior": BEHAVIOR,
+        "format": FORMAT,
         "state": job.spec["state"],
         "command": {
             **{key: value for key, value in command.items() if key in ("grace_s", "resumes", "load_s")},

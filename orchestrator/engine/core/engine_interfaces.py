@@ -107,10 +107,6 @@ class Strategy(Protocol):
         """True until that copy is complete. The engine's snapshot waits for it."""
         return False
 
-    def repeat_trials(self, configs: Sequence[Any]) -> None:
-        """Queue failed trials again, each given by its number and configuration."""
-        return
-
     @property
     def needed_workers(self) -> int | None:
         """The number of workers below which the run waits, in place of `min_workers`."""

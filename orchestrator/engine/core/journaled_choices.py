@@ -17,9 +17,6 @@ CONFIG, POLICY, QUORUM, NUMBER = "config", "policy", "quorum", "number"
 ADVICE = "advice"
 """The kind of the answers of a search's advisor."""
 
-REPEAT = "repeat"
-"""The trials of `Choices.unverified` with their configurations, in the first event batch after a resume."""
-
 
 NOT_READY = False
 """Journaled in the place of a configuration that its sampler was still computing."""
@@ -53,23 +50,13 @@ class Background:
 class Choices:
     """The choices of the event batch that a core is handling.
 
-    Release 0.1.0 journaled none. The last four attributes serve the replay of its searches; see
-    `compat.unjournaled_choices`.
-
     Attributes:
         made: The values by kind, in order.
         background: Where slow choices are computed.
         is_pending: A configuration was not ready in this batch.
-        stored_configs: The configurations in the run's newest snapshot, by trial.
-        sampled: Configurations that were neither journaled nor stored, by trial.
-        is_inexact: The journal lacked a choice, so its decision hashes may differ.
-        unverified: Sampled configurations that differ from those that the run used.
     """
 
     def __init__(self) -> None:
-        self.stored_configs: Sequence[dict[str, Json]] = ()
-        self.is_inexact = False
-        self.unverified: dict[int, dict[str, Json]] = {}
         self.background = Background()
         self._sampling: dict[int, Future[dict[str, Json]]] = {}  # by trial; a resume starts it again
         self.begin({})
@@ -78,7 +65,6 @@ class Choices:
         """Begin an event batch. A new one has no journaled choices."""
         self._journaled: dict[str, Iterator[Any]] = {kind: iter(values) for kind, values in journaled.items()}
         self.made: dict[str, list[Any]] = {}
-        self.sampled: dict[int, dict[str, Json]] = {}
         self.is_pending = False
         self._must_wait = False
         self.background.begin_batch()
@@ -90,13 +76,11 @@ class Choices:
 
     def poll_config(self, trial: int, prepare: Callable[[], Sample]) -> dict[str, Json] | None:
         def poll() -> Any:
-            if trial < len(self.stored_configs):
-                return self.stored_configs[trial]
             if trial not in self._sampling:
                 self._sampling = {trial: self.background.submit(SAMPLER, prepare())}
             if not (self._must_wait or self._sampling[trial].done()):
                 return NOT_READY
-            return self.sampled.setdefault(trial, self._sampling.pop(trial).result())
+            return self._sampling.pop(trial).result()
 
         if self.is_pending:
             return None
@@ -125,21 +109,8 @@ def recall[T](kind: str, compute: Callable[[], T]) -> T:
     return compute() if choices is None else choices.take(kind, compute)
 
 
-def recall_config(trial: int, sample: Sample) -> dict[str, Json]:
-    """Return the configuration of a new trial, like `recall`."""
-    if (choices := active_choices.get()) is None:
-        return sample()
-
-    def find_or_sample() -> dict[str, Json]:
-        if trial < len(choices.stored_configs):
-            return choices.stored_configs[trial]
-        return choices.sampled.setdefault(trial, sample())
-
-    return choices.take(CONFIG, find_or_sample)
-
-
 def poll_config(trial: int, prepare: Callable[[], Sample]) -> dict[str, Json] | None:
-    """Like `recall_config` for a slow sampler, but return None while that is at work. Ask again in the next batch.
+    """Like `recall` for a slow sampler, but return None while that is at work. Ask again in the next batch.
 
     `prepare` copies what the sampler needs from the state, and returns the function that another thread may call.
     """

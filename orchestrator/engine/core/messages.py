@@ -446,10 +446,8 @@ class Evidence(NamedTuple):
         memory: The previous `Decision.memory`; None at the first call.
         seed: The run's seed.
         tails_s: For the last 9 rounds, the time from the quorum until the next round opened (exchange and optimizer
-            step). Empty in runs of behavior 1.
+            step).
         retries: The latest batches that were computed twice. None unless rounds wait for discarded batches.
-        forgets_first_step: Deadlines should not rest on the first step, which may compile. False before behavior 5.
-        follows_stragglers: A straggler that moves should be followed within a few steps. False before behavior 7.
     """
 
     round: int
@@ -466,8 +464,6 @@ class Evidence(NamedTuple):
     seed: int
     tails_s: Sequence[float] = ()
     retries: Sequence[Retry] | None = None
-    forgets_first_step: bool = False
-    follows_stragglers: bool = False
 
 
 class Decision(NamedTuple):

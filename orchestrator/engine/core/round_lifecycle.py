@@ -43,7 +43,7 @@ def accept_work(state: State, work: Work) -> None:
         if RETRY in work.params:
             round_.retries.add(work.id)
         history = state.history
-        if history.met_s is not None and history.tails_s is not None:
+        if history.met_s is not None:
             history.tails_s, history.met_s = [*history.tails_s, state.now_s - history.met_s][-TAILS:], None
 
 
@@ -106,10 +106,8 @@ def _decide(round_: Round, state: State, strategy: Strategy, quorum: Quorum) -> 
         strategy.signals,
         state.memory,
         state.seed,
-        history.tails_s or (),
+        history.tails_s,
         history.retries,
-        history.forgets_first_step,
-        history.follows_stragglers,
     )
     decision = quorum.decide(Evidence(number, round_.opened_s, now_s, eligible, present, arrived, *shown))
     if decision.memory is not None or decision.deadline_s is not None:  # it rests on estimates

@@ -9,7 +9,7 @@ from math import inf
 import msgspec
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
-from ripieno.orchestrator.engine.core.journaled_choices import REPEAT, Choices, active_choices
+from ripieno.orchestrator.engine.core.journaled_choices import Choices, active_choices
 from ripieno.orchestrator.engine.core.messages import (
     ANY,
     CONTROL,
@@ -71,8 +71,6 @@ class Core:
             after the first is ready.
         preparation: Parameters of the PREPARE work item, by role. Other roles are ready at once.
         independent: See `FailureTracker`.
-        whole_rounds: Measure `Evidence.tails_s` for the quorum.
-        forgets_first_step, follows_stragglers: See `Evidence`.
         common_inputs: Inputs that are added to all work but control work when it is sent. The strategy never sees them.
     """
 
@@ -87,18 +85,12 @@ class Core:
         workers: int = 0,
         preparation: Mapping[str, Mapping[str, Json]] | None = None,
         independent: bool = False,
-        whole_rounds: bool = True,
-        forgets_first_step: bool = True,
-        follows_stragglers: bool = True,
         common_inputs: Mapping[str, Ref] | None = None,
     ) -> None:
         self.common_inputs, self.choices = common_inputs or {}, Choices()
         self.strategy, self.quorum, self.preparation = strategy, quorum, preparation or {}
         tracker = FailureTracker(independent)
         self.state = State(seed, min_workers, workers, patience_s, patience_ends_s=patience_s, failure_tracker=tracker)
-        self.state.history.tails_s = [] if whole_rounds else None
-        self.state.history.forgets_first_step = forgets_first_step
-        self.state.history.follows_stragglers = follows_stragglers
         self.state.history.retries = [] if strategy.waits_for_retries else None
 
     def handle(self, batch: EventBatch) -> Actions:
@@ -127,9 +119,6 @@ class Core:
             raise state.failed(batch.failure)
         if batch.drain:
             strategy.save_worker_state()
-        if REPEAT in batch.choices:
-            self.choices.unverified.clear()
-            strategy.repeat_trials(batch.choices[REPEAT])
         for event in batch.events:
             if isinstance(event, Result):
                 handle_result(state, event)

@@ -56,12 +56,10 @@ class History(Struct):
     round_trips: dict[str, deque[RoundTrip]] = {}  # by ready worker of role "worker"
     answers_s: list[float] = []  # recent delays from requesting a partial result to receiving it
     rounds: dict[int, tuple[float, Arrivals]] = {}  # round -> opening time and arrivals, oldest first
-    tails_s: list[float] | None = None  # the latest TAILS, see `Evidence`; None: this run does not measure them
+    tails_s: list[float] = []  # the latest TAILS, see `Evidence`
     met_s: float | None = None  # when the latest quorum was met, until the next round opens
     retries: list[Retry] | None = None  # see `Evidence`
     unpaired: dict[int, tuple[str, float]] = {}  # the one finished computation of recently discarded batches
-    forgets_first_step: bool = False  # see `Evidence`
-    follows_stragglers: bool = False  # likewise
 
     def time_discarded(self, key: int, worker: str, duration_s: float, *, is_retry: bool) -> None:
         """Record one of the two computations of a discarded batch, which have the same key and end in any order."""

@@ -16,7 +16,6 @@ VERSION = ripieno.__version__
 
 ROOT = Path(ripieno.__file__).parent  # has the same layout in a checkout and in an installation
 DECISION_SOURCES = (
-    "_shared/behaviors.py",
     "orchestrator/**/strategy/*.py",
     "orchestrator/engine/core/*.py",
     "orchestrator/engine/spaces/*.py",
@@ -29,10 +28,7 @@ DECISION_SOURCES = (
     *(f"orchestrator/merge/{files}" for files in ("*.py", "compress/*.py", "predict/*.py")),
     *(f"orchestrator/runs/{name}.py" for name in ("spec_summary", "state_machine_factory", "verb_registry")),
 )
-COMPUTE_SOURCES = (
-    "_shared/behaviors.py",
-    "trainers/**/*.py",
-)
+COMPUTE_SOURCES = ("trainers/**/*.py",)
 SHOWN_DIGITS = 12  # hash digits displayed
 
 

@@ -239,12 +239,10 @@ class Space:
     Attributes:
         parameters: In declaration order. A name may repeat under different options of one choice.
         constraints: Expressions that a configuration must satisfy. Samples may violate them.
-        legacy_constraints: Evaluate the constraints as earlier releases did, for a run that one of them started.
     """
 
     parameters: tuple[Parameter, ...]
     constraints: tuple[str, ...] = ()
-    legacy_constraints: bool = False
 
     def sample(self, random: Random) -> Config:
         """Sample each parameter independently and uniformly.
@@ -280,7 +278,7 @@ class Space:
         Returns:
             True if it satisfies all of them.
         """
-        return all(satisfies(text, config, legacy=self.legacy_constraints) for text in self.constraints)
+        return all(satisfies(text, config) for text in self.constraints)
 
     @property
     def size(self) -> float:

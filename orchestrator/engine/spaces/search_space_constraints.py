@@ -55,22 +55,17 @@ def find_compared_strings(text: str) -> Iterator[tuple[str, str]]:
                     yield ast.unparse(name), value.value
 
 
-def satisfies(text: str, config: Mapping[str, Any], *, legacy: bool = False) -> bool:
+def satisfies(text: str, config: Mapping[str, Any]) -> bool:
     """Return True unless the configuration violates the constraint.
 
     A comparison with an inactive parameter is unknown. `and`, `or` and `not` follow three-valued logic, and an unknown
     result counts as satisfied, as in a SQL CHECK constraint.
 
-    Args:
-        legacy: Count the whole constraint as satisfied if any of its parameters is inactive (behavior version 1).
     Raises:
         ConstraintInvalid: The expression is invalid.
         TypeError, ZeroDivisionError: The expression cannot be evaluated for these values.
     """
-    tree = _parse(text)
-    if legacy and not config.keys() >= set(_find_names(tree)):
-        return True
-    result = _evaluate(tree, config)
+    result = _evaluate(_parse(text), config)
     return result is UNKNOWN or bool(result)
 
 

@@ -25,7 +25,6 @@ class TrialSettings:
         options: The other `LoopOptions`, as work item parameters.
         model: Arguments of `Task.model`.
         trainer: Settings for multi-process workers; None for single-process workers.
-        keep_groups: Parameter groups also apply to other optimizers. False in runs of behavior 1.
     """
 
     optimizer: Mapping[str, Any]
@@ -33,7 +32,6 @@ class TrialSettings:
     options: Mapping[str, Json] = field(default_factory=dict)
     model: Mapping[str, Any] = field(default_factory=dict)
     trainer: Mapping[str, Any] | None = None
-    keep_groups: bool = True
 
     def build_params(self, config: Config) -> dict[str, Json]:
         """Return a trial's work parameters: model, optimizer, batch_size, the loop options and, if set, trainer.
@@ -42,7 +40,7 @@ class TrialSettings:
         """
         optimizer = dict(self.optimizer)
         if (name := config.get("optimizer.name", optimizer["name"])) != optimizer["name"]:
-            groups = [_port_group(group, config) for group in optimizer.get("groups", ()) if self.keep_groups]
+            groups = [_port_group(group, config) for group in optimizer.get("groups", ())]
             optimizer = {"name": name, **({"lr": optimizer["lr"]} if "lr" in optimizer else {})}
             optimizer |= {"groups": groups} if groups else {}
         params: dict[str, Any] = {

@@ -16,7 +16,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from ripieno._shared import behaviors
 from ripieno.cluster.runtime_environment import is_confined
 from ripieno.cluster.secret_names import is_credential
 from ripieno.cluster.text_sanitizing import HIDDEN, list_named_secrets
@@ -29,7 +28,7 @@ Keys: TypeAlias = tuple[str | int, ...]
 Withheld: TypeAlias = Mapping[Keys, str | None]
 """The values by their place in the spec. None stands for one that is not on this machine."""
 
-WITH_PRINTED_SECRETS = frozenset(("behavior", "environment", "command", "search"))
+WITH_PRINTED_SECRETS = frozenset(("environment", "command", "search"))
 HIDING_PREFIX = "RIPIENO_SECRET_"
 MIN_UNIQUE_CHARS = 12
 """A shorter password, such as `postgres`, may also be an ordinary word of a log."""
@@ -56,13 +55,8 @@ def is_withheld(keys: Keys, value: str) -> bool:
 
 def find_secrets(spec: Any) -> dict[Keys, str]:
     """Return the values of a dumped spec that are stored apart from it."""
-    behavior = look_up(spec, ("behavior",)) or behaviors.FIRST_BEHAVIOR
-    if not behaviors.keeps_secrets_from_backups(behavior):
-        return {}
-    found = {keys: value for keys, value in find_redacted(spec).items() if isinstance(value, str)}
-    if behaviors.refers_to_secrets(behavior):
-        return {keys: value for keys, value in found.items() if is_withheld(keys, value)}
-    return {keys: value for keys, value in found.items() if _WITHHELD_KEY.match(_join(keys))}
+    found = find_redacted(spec).items()
+    return {keys: value for keys, value in found if isinstance(value, str) and is_withheld(keys, value)}
 
 
 def find_redacted(spec: Any) -> dict[Keys, str]:

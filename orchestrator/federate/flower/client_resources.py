@@ -26,7 +26,7 @@ def add_client_workers(source: Source, *, on_cluster: bool) -> Source:
     if source.data.get("flower") is None:
         return source
     spec, broken = validate_fields(source)
-    if broken or spec.flower is None or "behavior" in source.data:  # a stored or queued spec has its reservation
+    if broken or spec.flower is None or "format" in source.data:  # a stored or queued spec has its reservation
         return source
     try:
         project = read_project(Path(spec.flower.project))

@@ -6,7 +6,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn, WarningText
 from ripieno.orchestrator.engine.core.messages import AGGREGATOR, FLOWER_CLIENT, WORKER, Json
 from ripieno.orchestrator.errors import BadInput
@@ -27,7 +26,6 @@ from ripieno.orchestrator.federate.flower.strategy.project_rounds import (
     ROUND,
     SERVER,
     TOTAL_ROUNDS,
-    ProjectRounds,
 )
 from ripieno.orchestrator.federate.results.method_names import METHOD_TAG
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
@@ -59,17 +57,12 @@ def _build_settings(spec: Spec) -> dict[str, Json]:
     return {**_get_section(spec).model_dump(include={"project", "clients", "run_config"}), "seed": spec.seed}
 
 
-def _build_strategy(spec: Spec) -> ProjectRounds:
-    settings = _build_settings(spec)
-    if behaviors.runs_flower_clients_on_workers(spec.behavior):
-        return MessageRouting(settings, spec.times.hard_deadline_s, AGGREGATOR if spec.has_aggregator else WORKER)
-    processes = max(1, int(spec.as_started.resources.per_worker.cpu) // spec.threads)  # only for the decision hash
-    return ProjectRounds({**settings, "processes": processes}, spec.times.hard_deadline_s)
+def _build_strategy(spec: Spec) -> MessageRouting:
+    server_role = AGGREGATOR if spec.has_aggregator else WORKER
+    return MessageRouting(_build_settings(spec), spec.times.hard_deadline_s, server_role)
 
 
 def _build_preparation(spec: Spec) -> Mapping[str, Mapping[str, Json]]:
-    if not behaviors.runs_flower_clients_on_workers(spec.behavior):
-        return {}
     return {WORKER: {FLOWER_CLIENT: True, "settings": {**_build_settings(spec), RUN_ID: 0}}}
 
 

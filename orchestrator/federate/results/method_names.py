@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.spec import Federate
 from ripieno.trainers.aggregation.learned_step import LearnedStep
 
 METHOD_TAG = "ripieno.aggregation"
 
 
-def describe_departure(federate: Federate, behavior: int) -> str:
+def describe_departure(federate: Federate) -> str:
     """Say how a federation's rule differs from what its name suggests, or return ""."""
     aggregation = federate.aggregation
     if aggregation.rule is LearnedStep:
@@ -20,13 +19,13 @@ def describe_departure(federate: Federate, behavior: int) -> str:
         return "not the published FedLAW (fedlaw_paper): it limits γ, keeps its rate, and learns in evaluation mode"
     if aggregation.name == "fedawa":
         return "not the published FedAWA: it learns the clients' shares anew in each round"
-    if aggregation.name in ("fedavg", "fedprox", "fednova") and _reweights_cohorts(federate, behavior):
+    if aggregation.name in ("fedavg", "fedprox", "fednova") and _reweights_cohorts(federate):
         return "with sampled clients reweighted for an unbiased mean; `weighting: cohort` gives the published mean"
     if aggregation.is_flower_server:
         return "the project's ServerApp, whose initial weights, sampling, configs and aggregation replace the spec's"
     return ""
 
 
-def _reweights_cohorts(federate: Federate, behavior: int) -> bool:
-    is_default = federate.weighting is None and behaviors.corrects_partial_participation(behavior)
+def _reweights_cohorts(federate: Federate) -> bool:
+    is_default = federate.weighting is None
     return is_default and federate.follows_weights and federate.updates_per_round < federate.population

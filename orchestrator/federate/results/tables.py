@@ -51,7 +51,7 @@ def write_federation(finished: FinishedRun, partition: Tensors) -> Results:
     tags = {f"ripieno.{name}": str(count) for name, count in count_proxy_use([row.metrics for row in rounds]).items()}
     if rounds and (federate := finished.spec.federate):
         tags[METHOD_TAG] = federate.aggregation.method
-        if departure := describe_departure(federate, finished.spec.behavior):
+        if departure := describe_departure(federate):
             pairs.append(("aggregation", f"{federate.aggregation.method}, {departure}"))
         warning = federate.aggregation.check_cohort_size(int(min(row.metrics["counted"] for row in rounds)))
         pairs += [Warn.RECOVERED.row(f"a round went on without some of its clients: {warning}")] if warning else []

@@ -21,7 +21,7 @@ from ripieno.orchestrator.federate.strategy.secure_aggregation import compute_th
 from ripieno.orchestrator.federate.strategy.settings_and_metrics import build_local_params
 from ripieno.orchestrator.federate.verb_definition import build_preparation, build_settings
 from ripieno.orchestrator.runtime.verb.task_training_settings import choose_training_settings
-from ripieno.orchestrator.runtime.workers.worker_process_setup import SERVES_GUARDED_SITES, TaskSettings
+from ripieno.orchestrator.runtime.workers.worker_process_setup import TaskSettings
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.fallback_values import apply_fallback
 from ripieno.orchestrator.spec.federate_section import Local
@@ -75,15 +75,8 @@ def load_accepted_spec(site: SiteConfig, name: str, check_spec: CheckSpec) -> Sp
 def accept_task_settings(spec: Spec, sent: bytes) -> TaskSettings:
     """Return the spec's task settings. Raises Refusal if those that the server sent differ."""
     asked = TaskSettings.from_engine(sent)
-    if not json.loads(sent).get(SERVES_GUARDED_SITES):
-        raise Refusal("the server runs a release before 0.5.0, but this site accepts only one spec. Upgrade the server")
     own = TaskSettings(spec.task, spec.seed, spec.threads, deterministic=spec.deterministic, compute=spec.compute)
     own = TaskSettings.from_engine(own.encode_for_sites())
-    if asked.compute.behavior != own.compute.behavior:
-        raise Refusal(
-            f"the run has behavior version {asked.compute.behavior}, so another release started it",
-            f"Ask for a new run, or add `behavior: {asked.compute.behavior}` to the accepted spec",
-        )
     _require_equal(list_task_settings(asked), list_task_settings(own))
     return own
 
@@ -170,8 +163,7 @@ def get_round(work: Work) -> Json:
 
 def list_task_settings(training: TaskSettings) -> dict[str, Any]:
     """Return the settings of a whole run that a site receives."""
-    settings: dict[str, Any] = json.loads(training.encode_for_sites())
-    del settings[SERVES_GUARDED_SITES]
+    settings: dict[str, Any] = json.loads(training.encode_for_sites())["settings"]
     settings |= settings.pop("compute")
     return settings
 

@@ -41,7 +41,7 @@ MAX_ANSWERS = {UPDATE: 3, EVALUATION: 3, SECURE_UPDATE: ATTEMPTS}
 """Answers for one round under an accepted spec. An honest server asks again after a crash or a failed secure sum."""
 
 COUNTERS = frozenset({"round", "step", "turn", "progress", "scheduled.count"})
-DERIVED = frozenset({OPTIONAL, "client", "seed_batches", "keyed_shuffle", "hooks.batch_size"})
+DERIVED = frozenset({OPTIONAL, "client", "hooks.batch_size"})
 NOT_PRINTED = SERVERS_OWN | COUNTERS | DERIVED
 CANCELED = Failure(Cause.CANCELLED, "canceled by the server")
 

@@ -12,7 +12,6 @@ from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 from ripieno.orchestrator.runtime.workers.worker_process_setup import TaskSettings
 from ripieno.trainers import Context, Split, Task, keep_freed_memory, load_task, make_deterministic
 from ripieno.trainers.data.dataset_interface import describe_dataset
-from ripieno.trainers.hooks.task_hooks import has_hook
 from ripieno.trainers.model_interface import TARGET_TRANSFORM, ModelInterface, find_differences
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.training.task_interface import describe_interface
@@ -35,7 +34,7 @@ def load_site_context(site: SiteConfig, training: TaskSettings) -> Context:
             f"this site cannot load the run's task: {type(error).__name__}: {error}. "
             "Check that the task's code and packages are installed on this site"
         ) from error
-    if site.processes > 1 and (training.compute.hooks.sparse or has_hook(task, "after_step")):
+    if site.processes > 1 and (training.compute.hooks.sparse or task._defines_hook("after_step")):
         raise Refusal(
             "the run uses `sparse` or Task.after_step, and neither is supported on a site with several processes",
             "Join with --processes 1",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from heapq import nlargest
 from random import Random
 
 from msgspec import Struct
@@ -25,7 +24,6 @@ class ClientSampling:
         trace: By client, inclusive ranges of rounds (from 1) in which it is available. Unlisted clients always are.
         dropout: Probability in [0, 1) that a sampled client does not respond.
         speeds: Positive client speeds, repeated cyclically, which decide who finishes first. Empty means equal speeds.
-        systematic: Sample by size with known inclusion probabilities. Runs before behavior version 3 did not.
     """
 
     by_samples: bool = False
@@ -34,7 +32,6 @@ class ClientSampling:
     trace: Mapping[str, Sequence[Sequence[int]]] = field(default_factory=dict)
     dropout: float = 0.0
     speeds: Sequence[float] = ()
-    systematic: bool = True
 
     @property
     def needs_sizes(self) -> bool:
@@ -110,11 +107,8 @@ def sample_clients(
         found = found or _sample_uniformly(population, 1, fit, random)
     elif draw.by_samples:
         nonempty = (client for client in range(population.population) if population.sizes[client] and fit(client))
-        if draw.systematic:
-            factors = _sample_by_size({client: int(population.sizes[client]) for client in nonempty}, count, random)
-            found = random.sample([*factors], len(factors))
-        else:
-            found = nlargest(count, nonempty, key=lambda client: random.random() ** (1 / population.sizes[client]))
+        factors = _sample_by_size({client: int(population.sizes[client]) for client in nonempty}, count, random)
+        found = random.sample([*factors], len(factors))
     else:
         found = _sample_uniformly(population, count, fit, random)
     responding = [client for client in found if not draw.dropout or random.random() >= draw.dropout]

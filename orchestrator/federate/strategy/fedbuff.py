@@ -238,7 +238,6 @@ class BufferedFederation(FederatedStrategy):
         metrics = {**completed.result.metrics, "too_stale": float(state.too_stale), **state.traffic.metrics}
         row = state.versions.record_aggregate(completed, state.aggregating, metrics, self.settings)
         state.aggregating, state.too_stale = [], 0
-        if self.settings.send_progress:
-            state.server = completed.result.outputs.get("server", NONE)
+        state.server = completed.result.outputs.get("server", NONE)
         state.failed_sites.clear()
         return row

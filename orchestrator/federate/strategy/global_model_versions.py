@@ -76,7 +76,7 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
         stopping: The run was asked to end early.
         on_clients: The latest federated evaluation; at most one runs at a time.
         client_metrics: The names of the metrics that clients have reported.
-        trained: With `counts_trained`, the clients that have contributed an update.
+        trained: With `own_training`, the clients that have contributed an update.
         selection: With `keep_best`, the best version. It replaces `weights` before the final evaluation.
         averaged: The number of clients whose personal tensors are in the mean, or have been requested for it.
     """
@@ -235,7 +235,7 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
         self.record_version(completed, settings)
         for update in updates:
             self.private_steps.add(update.client, update.metrics)
-        if settings.counts_trained:
+        if settings.own_training:
             self.trained = self.trained or {}
             self.trained.update(dict.fromkeys(update.client for update in updates))
         if settings.unbiased:

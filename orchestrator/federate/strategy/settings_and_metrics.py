@@ -112,17 +112,12 @@ class FederationSettings:
         combines_on_workers: They also run the rule, because it trains or evaluates on the proxy dataset.
         client_evaluation: Federated evaluation; None for none.
         waits_for_retries: A round waits for a client whose previous update missed the quorum.
-        send_progress: Add the training's progress to local updates and aggregations, for hooks.
-        split_state: Store the state of the server's optimizer and hooks apart from the rule's, which clients receive.
         schedule: The scheduler of the clients' learning rate: {"name", options…}; None for none.
         client_state: Keep the state that the task stores on each client.
         equal_weights: Each client has the weight 1, whatever its size.
         unbiased: Correct the mean for partial participation; see `client_weighting`.
-        seeds_by_round: A client's batches and dropout depend on its name and the round, and not on its work id.
-        send_group_progress: `send_progress` also applies to a work item that trains a group of clients.
         bundles: A work item may train several clients; see `client_bundling`.
         own_training: `Task.fit_client` replaces the local training.
-        counts_trained: Record which clients have ever contributed an update.
         sites: The names of the sites that may connect.
         labels: The simulated clients' names in metrics, by number. Empty if they have none.
         keep_best: The validation metric and its direction that select the run's model; None keeps the last version.
@@ -153,18 +148,13 @@ class FederationSettings:
     on_workers: bool = False
     combines_on_workers: bool = False
     client_evaluation: ClientEvaluationSettings | None = None
-    send_progress: bool = False
     waits_for_retries: bool = False
-    split_state: bool = False
     schedule: Json = None
     client_state: bool = False
     equal_weights: bool = False
     unbiased: bool = False
-    seeds_by_round: bool = False
-    send_group_progress: bool = False
     bundles: bool = False
     own_training: bool = False
-    counts_trained: bool = False
     sites: Sequence[str] = ()
     labels: Mapping[str, str] = field(default_factory=dict)
     keep_best: tuple[str, Mode] | None = None
@@ -183,7 +173,7 @@ class FederationSettings:
 
     def encode_progress(self, version: int) -> Mapping[str, Json]:
         """Return the work parameters with the fraction of the training that is done at `version` + 1."""
-        return {"progress": min(1.0, (version + 1) / self.rounds.rounds)} if self.send_progress else {}
+        return {"progress": min(1.0, (version + 1) / self.rounds.rounds)}
 
     @property
     def needs_sizes(self) -> bool:
@@ -281,7 +271,7 @@ def _decay_optimizer(settings: FederationSettings, version: int) -> Mapping[str,
 def _encode_round(settings: FederationSettings, version: int) -> Mapping[str, Json]:
     return {
         **({"holdout": True} if settings.client_evaluation and settings.simulated else {}),
-        **({"round": version + 1} if settings.seeds_by_round else {}),
+        "round": version + 1,
         **({"scheduled": {"schedule": settings.schedule, "count": version}} if settings.schedule else {}),
     }
 
@@ -294,7 +284,7 @@ def build_group_params(settings: FederationSettings, clients: Sequence[str], ver
         "partition": settings.partition,
         "optimizer": _decay_optimizer(settings, version),
         "summed": ("equal" if settings.equal_weights else "weighted") if settings.summed else "",
-        **(settings.encode_progress(version) if settings.send_group_progress else {}),
+        **settings.encode_progress(version),
         **_encode_round(settings, version),
     }
 
@@ -360,8 +350,8 @@ def build_combine_params(
         "optimizer": settings.server_optimizer,
         "privacy": None if settings.privacy is None else {**settings.privacy, "expected": settings.rounds.sampled},
         **({"scale": scale} if scale != 1 else {}),
-        **({"round": version + 1} if settings.seeds_by_round else {}),
-        **({"split_state": True} if settings.split_state else {}),
+        "round": version + 1,
+        **({"split_state": True} if settings.control else {}),
         **settings.encode_progress(version),
         **settings.compressed,
     }

@@ -9,7 +9,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.merge.predict.batch_inference import PROGRESS, Prediction
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
@@ -66,7 +65,7 @@ def _resolve(spec: Spec) -> Spec:
     recorded = {
         "model": {**(model.arguments or {}), **predict.model},
         "labels": "" if labels is None else json.dumps(labels),
-        "interface": interface if behaviors.records_model_interface(spec.behavior) else "",
+        "interface": interface,
     }
     return spec.model_copy(update={"predict": predict.model_copy(update=recorded), "keep_journal": "all"})
 

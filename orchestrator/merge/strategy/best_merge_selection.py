@@ -477,7 +477,7 @@ class MergeStrategy(Strategy):
         assert self.best_source is not None
         assert self.chosen is not None
         state.diagnostics = MergeDiagnostics.begin(self.sources, base, self.best_source, self.chosen, samples)
-        if self.settings.with_equal_weights and len(self.sources) - len(self.settings.unaveraged) > 1:
+        if len(self.sources) - len(self.settings.unaveraged) > 1:
             self._queue_equal_weights(self.chosen)
         self._release_models()
         return ()
@@ -516,7 +516,7 @@ class MergeStrategy(Strategy):
         entry = state.candidates[number]
         if chosen is None or self._rank(number) > self._rank(state.chosen):
             state.chosen, entry = number, chosen or entry
-        if entry is not self.chosen and not (self.settings.with_equal_weights and entry.has_equal_weights):
+        if entry is not self.chosen and not entry.has_equal_weights:
             entry.weights = NONE
 
     def _rank(self, number: int) -> tuple[float, int, int]:

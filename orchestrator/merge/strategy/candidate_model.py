@@ -175,8 +175,7 @@ def _make_merged_entry(
     label = format_method_label(choice.recipe, choice.options)
     if choice.recipe == "greedy_soup":
         label += f" of {len(members)}"
-        if settings.soup_like_best_source:
-            arguments = _choose_soup_arguments(settings, sources, members)
+        arguments = _choose_soup_arguments(settings, sources, members)
     if choice.recipe == "best_source":
         arguments = sources[members[0]].arguments
         label += f" ({sources[members[0]].label})"

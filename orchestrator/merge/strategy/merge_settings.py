@@ -71,8 +71,6 @@ class MergeSettings:
         seed: Seed of those searches.
         negative_flips: Maximum fraction of samples that the base gets right and a candidate gets wrong; None for no
             limit.
-        with_equal_weights: Evaluate the sources with equal weights too, even if no method asks for that.
-        soup_like_best_source: A greedy soup gets the best source's model arguments.
         unaveraged: The indices of the sources whose weights are not merged with others.
         converted: The arguments of the inputs, such as "source.0" or "base", that differ from `model`.
     """
@@ -87,8 +85,6 @@ class MergeSettings:
     trials: int = 0
     seed: int = 0
     negative_flips: float | None = None
-    with_equal_weights: bool = False
-    soup_like_best_source: bool = False
     unaveraged: Collection[int] = ()
     converted: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 

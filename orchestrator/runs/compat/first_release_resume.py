@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 import torch
 from safetensors.torch import save_model
 
-from ripieno._shared.behaviors import BEHAVIOR
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import Ref
 from ripieno.orchestrator.engine.journal.snapshots import Snapshots
@@ -53,10 +52,7 @@ def plan_remainder(run: RecordedRun, read_started: Callable[[RunFolder], Recorde
     """
     add_import_paths(*run.started.paths)
     spec = _plan_chain(run, read_started) if run.spec.then else _plan_run(run)
-    splits = {"data_seed": run.spec.seed, "allow_overlap": True}
-    return spec.model_copy(
-        update={"state": str(run.files.state), "resources": run.spec.resources, "behavior": BEHAVIOR, **splits}
-    )
+    return spec.model_copy(update={"state": str(run.files.state), "resources": run.spec.resources})
 
 
 def _plan_chain(run: RecordedRun, read_started: Callable[[RunFolder], RecordedRun | None]) -> Spec:

@@ -17,10 +17,9 @@ from contextvars import ContextVar
 from hashlib import sha256
 from pathlib import Path
 
-from ripieno.orchestrator.records.stored_specs import restore_search_defaults
+from ripieno.orchestrator.records.migrations.call_keys import dump_for_call_key
 from ripieno.orchestrator.search.trials.objective_pickling import dump_bytes
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.search_section import Confirm
 
 _START_TIME = re.compile(r"_\d{4}-\d\d-\d\d_\d\d-\d\d-\d\d$")
 """The end of Tune's default name of an experiment."""
@@ -44,11 +43,9 @@ def identify_by(*arguments: object) -> Iterator[None]:
 
 def identify_call(spec: Spec) -> str:
     """Return a key from the script's source, the spec, a pickled objective, and the number of equal calls so far."""
-    data = restore_search_defaults(spec).model_dump(mode="json", exclude={"tracking", "behavior", "format"})
+    data = dump_for_call_key(spec)
     for place in ("state", "storage"):
         data[place] = _START_TIME.sub("", data[place] or "")
-    if spec.searches_objective:  # earlier releases had a Task's default here
-        data["search"]["confirm"] = data["search"]["confirm"] or Confirm().model_dump()
     parts = [os.environ.get("RANK", "").encode()]
     with suppress(OSError):
         parts.append(Path(getattr(sys.modules["__main__"], "__file__", None) or "").read_bytes())

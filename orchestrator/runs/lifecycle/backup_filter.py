@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from ripieno._shared import behaviors
 from ripieno._shared.code_importer import CodeCopy
 from ripieno.orchestrator.engine.storage.code_copies import list_versions, remove_private_files
 from ripieno.orchestrator.engine.storage.file_store import Storage
@@ -24,8 +23,7 @@ class BackupFilter:
 
     def __init__(self, spec: Spec, files: RunFolder) -> None:
         self._files = files
-        self._is_active = behaviors.keeps_secrets_from_backups(spec.behavior)
-        self._dumped = spec.model_dump(mode="json") if self._is_active else {}
+        self._dumped = spec.model_dump(mode="json")
         self._secrets = find_secrets(self._dumped)
         # A snapshot quotes a running command. Such a run has no tensors, so its whole journal restores it too.
         is_quoted = any("command" in keys for keys in self._secrets)
@@ -35,7 +33,7 @@ class BackupFilter:
     def is_private(self, name: str) -> bool:
         files, part = self._files, name.partition("/")[0]
         if part == files.code.name:
-            return self._is_active and files.path / name != files.script
+            return files.path / name != files.script
         if part == files.snapshots.name:
             return self._omits_snapshots
         return name == files.withheld.name or (name == files.spec.name and bool(self._secrets))
@@ -48,7 +46,7 @@ class BackupFilter:
             storage.write(files.withheld.name, [encode_withheld(keys)])
             storage.write(files.spec.name, [json.dumps(hide_values(self._dumped), indent=2).encode(), b"\n"])
             self._uploaded.add(files.spec)
-        for version in list_versions(files.code) if self._is_active else ():
+        for version in list_versions(files.code):
             if version not in self._uploaded:
                 for name, content in remove_private_files(CodeCopy.read(version)).encode().items():
                     storage.write(f"{files.code.name}/{version.name}/{name}", [content])

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from safetensors import SafetensorError
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.mmap_cache import drop_pages, iter_pieces
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
@@ -57,8 +56,7 @@ class ModelWriter:
 
     def save_model(self, weights: Tensors, arguments: Mapping[str, Any], file: Path, *, final: bool = False) -> None:
         """Write a model file atomically. The `final` model of a peft run only refers to its base checkpoint."""
-        omit_base = final and behaviors.omits_peft_base(self._executor.spec.behavior)
-        write_durably(file, self.encode_model(weights, arguments, omit_base))
+        write_durably(file, self.encode_model(weights, arguments, final))
 
     def encode_model(
         self, weights: Tensors, arguments: Mapping[str, Any], omit_base: bool = False
@@ -88,8 +86,7 @@ class ModelWriter:
         spec = self._executor.spec
         needs_gang = spec.compute.shards_weights or (spec.passes_on_workers and not spec.builds_on_workers)
         inputs = {} if needs_gang else {"trained": model.weights}
-        omit_base = behaviors.omits_peft_base(spec.behavior)
-        params = {"model": model.arguments, "omit_base": omit_base, "weights_sha256": weights_sha256}
+        params = {"model": model.arguments, "omit_base": True, "weights_sha256": weights_sha256}
         with suppress(SafetensorError):  # a file that a kill has cut short
             earlier = read_outputs(file)
             if earlier.mismatch and earlier.weights_sha256 == weights_sha256:  # a resumed run's model is a new one too

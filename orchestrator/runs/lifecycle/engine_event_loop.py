@@ -14,7 +14,6 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Journal, Observer, Pool, Values
-from ripieno.orchestrator.engine.core.journaled_choices import REPEAT
 from ripieno.orchestrator.engine.core.messages import (
     GRACE,
     NO_ACTIONS,
@@ -305,8 +304,6 @@ class Engine:
             self.journal.append(Kept(self.values.checksums(refs)))
         self._loaded.update(find_loaded_refs(self.core, batch))
         outputs = self._list_budgeted_outputs(batch) if self.budget else ()
-        if unverified := self.core.choices.unverified:
-            batch = batch._replace(choices={REPEAT: [[*item] for item in unverified.items()]})
         try:
             actions = self._decide(batch)
         except RunFailed:

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from shutil import rmtree
 from typing import Any
 
-from ripieno._shared import behaviors
+from ripieno._shared.run_format import FORMAT
 from ripieno.cluster.runtime_environment import is_confined
 from ripieno.cluster.shared_memory import SharedMemoryFull
 from ripieno.orchestrator.engine.journal.lock import JournalLock
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import BadInput, JournalDamaged, ValueStoreFull, describe_recovery
-from ripieno.orchestrator.records.stored_specs import restore_search_defaults
+from ripieno.orchestrator.records.stored_specs import copy_format, parse_stored, read_format
 from ripieno.orchestrator.runs.lifecycle.last_run_lookup import resolve_last
 from ripieno.orchestrator.runs.preflight.resume_overrides import may_change
 from ripieno.orchestrator.runs.replay.run_diff import diff_json
@@ -23,18 +23,16 @@ from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.runtime.models.previous_stage_artifacts import resolve_previous
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.federate_section import EARLIER_AGGREGATION
 from ripieno.orchestrator.spec.merge_section import Merge
-from ripieno.orchestrator.spec.search_section import DEFAULT_TRIALS, MAX_TRIALS
 
 MAX_KEYS_SHOWN = 5
 """Maximum number of differing spec keys listed in an error."""
 
-MUTABLE_KEYS = ("state", "resources", "environment", "threads", "behavior", "held_out", "allow_overlap")
+MUTABLE_KEYS = ("state", "resources", "environment", "threads", "held_out", "allow_overlap")
 """Spec keys that may differ on resume, beside those that only affect memory.
 
 The state folder, resources and environment may change. A resumed run keeps its original thread count, which preserves
-bit-exact results, its behavior version and its splits.
+bit-exact results, and its splits.
 """
 
 STARTUP_FILES = frozenset(
@@ -71,7 +69,7 @@ class SpecMismatch(BadInput):
         )
 
 
-def find_existing_run(spec: Spec, name: str, open_keys: Iterable[str] = ()) -> Path | None:
+def find_existing_run(spec: Spec, name: str, open_keys: Collection[str] = ()) -> Path | None:
     """Return the folder of the run with this name, or None if it has not been started.
 
     Args:
@@ -85,17 +83,22 @@ def find_existing_run(spec: Spec, name: str, open_keys: Iterable[str] = ()) -> P
     files = RunFolder(Path(spec.state).resolve() / name)
     if not has_started(files):
         return None
-    stored, requested = (resolve_last(item, before=name) for item in (read_run(files.path).spec, spec))
-    if not behaviors.proposes_with_tpe(stored.behavior):
-        stored, requested = map(restore_search_defaults, (stored, requested))
-    if (old := stored.search) and (new := requested.search):
-        are_defaults = (old.trials, new.trials) == (DEFAULT_TRIALS, MAX_TRIALS)
-        had_other_default = are_defaults and not behaviors.lifts_default_trial_limit(stored.behavior)
-        trials = old.trials if had_other_default else new.trials
-        extends = old.extends if new.extends == "last" else new.extends
-        requested = requested.model_copy(
-            update={"search": new.model_copy(update={"trials": trials, "extends": extends})}
-        )
+    run = read_run(files.path)
+    keys = _list_differences(run.spec, spec, name, open_keys)
+    if keys and isinstance(stored := run.started.spec, dict) and read_format(stored) != FORMAT:
+        # Its command relied on the defaults of its release.
+        written = copy_format(stored, spec.model_dump(mode="json", exclude_unset=True))
+        keys = _list_differences(run.spec, parse_stored(written), name, open_keys)
+    if keys:
+        raise SpecMismatch(name, str(files.path), keys)
+    return files.path
+
+
+def _list_differences(known: Spec, spec: Spec, name: str, open_keys: Collection[str]) -> tuple[str, ...]:
+    """Return the keys in which a spec differs from that of the run `name`, and which a resume cannot change."""
+    stored, requested = (resolve_last(item, before=name) for item in (known, spec))
+    if (old := stored.search) and (new := requested.search) and new.extends == "last":
+        requested = requested.model_copy(update={"search": new.model_copy(update={"extends": old.extends})})
     kept = {key: getattr(stored.tracking, key) for key in open_keys}
     requested = requested.model_copy(update={"tracking": requested.tracking.model_copy(update=kept)})
     has_inputs = True
@@ -105,17 +108,14 @@ def find_existing_run(spec: Spec, name: str, open_keys: Iterable[str] = ()) -> P
     except BadInput:  # the runs that it started from may be on another machine, but it keeps copies of its inputs
         has_inputs = False
     has_inputs = has_inputs and not _took_trials_so_far(stored, spec, requested)
-    found = diff_json(_dump_for_comparison(stored, stored.behavior), _dump_for_comparison(requested, stored.behavior))
-    keys = tuple(
+    found = diff_json(_dump_for_comparison(stored), _dump_for_comparison(requested))
+    return tuple(
         difference.name
         for difference in found
         if difference.name.partition(".")[0] not in MUTABLE_KEYS
         and not may_change(stored, difference.name)
         and (has_inputs or not _is_resolved(difference.name, spec))
     )
-    if keys:
-        raise SpecMismatch(name, str(files.path), keys)
-    return files.path
 
 
 def _is_resolved(key: str, spec: Spec) -> bool:
@@ -137,19 +137,16 @@ def _list_origins(merge: Merge) -> set[str]:
     return {source if isinstance(source, str) else source.run or source.path for source in sources}
 
 
-def _dump_for_comparison(spec: Spec, behavior: int) -> dict[str, Any]:
-    """Dump a spec with the default rule of this `behavior`. `together: auto` becomes 1, as it gives equal weights."""
+def _dump_for_comparison(spec: Spec) -> dict[str, Any]:
+    """Dump a spec. `together: auto` becomes 1, as it gives equal weights."""
     data = spec.model_dump(mode="json")
     del data["schedule"]["after"]  # a controller adds the runs whose models the spec names
     if data["flower"]:  # these follow from the machine and from `resources`
         del data["flower"]["workers"], data["flower"]["server_on_worker"]
-    federations = [spec.federate, *(stage.federate for stage in spec.then)]
-    for stage, federate in zip((data, *data["then"]), federations, strict=True):
-        is_open = federate is not None and "aggregation" not in federate.model_fields_set
-        if is_open and not behaviors.learns_server_step_by_default(behavior):
-            stage["federate"]["aggregation"] = EARLIER_AGGREGATION
-        if stage["federate"] and stage["federate"]["together"] == "auto":
-            stage["federate"]["together"] = 1
+    for federate in filter(None, (stage["federate"] for stage in (data, *data["then"]))):
+        federate["evaluate_clients"] = federate["evaluate_clients"] or None
+        if federate["together"] == "auto":
+            federate["together"] = 1
     data["then"] = {str(number): stage for number, stage in enumerate(data["then"])}  # to compare their keys
     return data
 

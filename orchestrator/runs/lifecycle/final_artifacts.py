@@ -7,7 +7,6 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
 from ripieno.orchestrator.engine.core.messages import Row
@@ -90,9 +89,10 @@ def write_table(run: OpenRun, ending: RunEnd, strategy: Strategy) -> None:
         write_predictions(strategy.parts, run.values, run.files.predictions)
         assert run.spec.predict is not None
         if (file_format := run.spec.predict.format) != "parquet":
-            escapes = run.spec.predict.escape_formulas and behaviors.escapes_predicted_formulas(run.spec.behavior)
             file = run.files.locate_predictions(file_format)
-            escaped = write_as_text(run.files.predictions, file_format, file, escape_formulas=escapes)
+            escaped = write_as_text(
+                run.files.predictions, file_format, file, escape_formulas=run.spec.predict.escape_formulas
+            )
             ending.missing += describe_escaped_cells(escaped, "set predict.escape_formulas=false, or write JSON Lines")
 
 

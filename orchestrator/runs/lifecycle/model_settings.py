@@ -9,7 +9,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.uris import redact_spec
@@ -84,8 +83,7 @@ def _collect_settings(spec: Spec, config: Mapping[str, Any]) -> dict[str, str]:
         settings["seed"] = config.get("seed", spec.seed)
         training = {} if spec.federate.own_training else settings["federate"]["local"]  # `fit_client` has its own
     elif (search := spec.search) is not None:
-        keep_groups = behaviors.keeps_parameter_groups(spec.behavior)
-        defaults = TrialSettings(search.optimizer.settings, search.batch_size, {}, search.model, None, keep_groups)
+        defaults = TrialSettings(search.optimizer.settings, search.batch_size, {}, search.model)
         used: dict[str, Any] = defaults.build_params(config)
         unset = {key: value for key, value in training["optimizer"].items() if key not in defaults.optimizer}
         training |= used | {"optimizer": unset | used["optimizer"]}

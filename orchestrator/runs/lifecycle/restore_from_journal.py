@@ -15,19 +15,19 @@ from ripieno.orchestrator.engine.journal.records import Ended
 from ripieno.orchestrator.engine.journal.snapshots import RestorePoint
 from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import find_idle_refs, find_live_refs
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.errors import BadInput, JournalDamaged, RunFailed, ValueMissing
+from ripieno.orchestrator.errors import JournalDamaged, RunFailed, ValueMissing
 from ripieno.orchestrator.runs.lifecycle.garbage_collection import collect_rarely
 from ripieno.orchestrator.runs.lifecycle.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.runs.lifecycle.run_folder_creation import describe_this_machine, end_journal
 from ripieno.orchestrator.runs.lifecycle.run_storage_handles import OpenRun
 from ripieno.orchestrator.runs.replay.dataset_change_detection import DataWatch
 from ripieno.orchestrator.runs.replay.journal_replay import (
-    build_replay_core,
     register_checksums,
     require_same_decisions,
     restore,
 )
 from ripieno.orchestrator.runs.replay.lost_tensor_recomputation import Recomputation
+from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.runtime.workers.worker_process_setup import GPU
 from ripieno.orchestrator.tracking import Tracker
 from ripieno.trainers.tasks.source_code_hashes import find_changed_sources
@@ -80,22 +80,13 @@ def restore_core(run: OpenRun, tracker: Tracker | None) -> tuple[Core, Recomputa
 
 def _restore_from(run: OpenRun, points: Sequence[RestorePoint], tracker: Tracker | None) -> tuple[Core, Recomputation]:
     """Restore the core from `points[0]`, the newest of the given points."""
-    point, core = points[0], build_replay_core(run.spec, run.files)
+    point, core = points[0], build_core(run.spec)
     if tracker:
         _backfill_tracker(run, points, tracker)
     run.values.register_checksums({**run.started.given, **point.checksums})
     try:
         records = register_checksums(run.journal.records(point.since), run.values)
         lineage = restore(core, records, point, run.started.code, [tracker] if tracker else [])
-        if unverified := core.choices.unverified:
-            first, last = min(unverified), max(unverified)
-            if run.spec.task:  # its trials cannot be repeated
-                raise BadInput(
-                    f"the release that started {run.files.run} had not saved the hyperparameters of trials {first} to "
-                    f"{last}, and this machine samples other values, to which their scores do not belong. Resume the "
-                    "search with its original machine type and library versions, or start a new one"
-                )
-            Warn.RECOVERED.emit("trials_resampled", first=first, last=last, so="those that had ended run again")
         needed = {ref for ref in find_live_refs(core) if is_restored(ref)}
         run.shared.remove(set(run.shared.names()) - needed)  # drop a killed engine's unreferenced values
         return core, lineage.plan(needed, run.values, find_idle_refs(core, run.values))
@@ -139,9 +130,7 @@ def recover_values(run: OpenRun, executor: DirectExecutor, cause: str, lost: Col
     live, problem = {*map(Ref, run.shared.names()), *lost}, ""
     for point in run.snapshots.points(run.journal):
         try:
-            lineage = restore(
-                build_replay_core(run.spec, run.files), run.journal.records(point.since), point, run.started.code
-            )
+            lineage = restore(build_core(run.spec), run.journal.records(point.since), point, run.started.code)
             return recompute(lineage.plan(lost, run.values), executor, live, cause)
         except (ValueMissing, JournalDamaged) as error:
             problem = problem or str(error)
@@ -159,7 +148,7 @@ def _backfill_tracker(run: OpenRun, points: Sequence[RestorePoint], tracker: Tra
         return
     records = islice(run.journal.records(since.since), until.since - since.since)
     try:
-        restore(build_replay_core(run.spec, run.files), records, since, run.started.code, [tracker])
+        restore(build_core(run.spec), records, since, run.started.code, [tracker])
     except JournalDamaged:
         tracker.note_missing(TRUNCATED_NOTE)
 

@@ -105,7 +105,7 @@ def get_model_files(spec: Spec, files: RunFolder) -> ModelFiles | None:
     """Return the files from which the tracker logs the model, or None if the run has no task or only predicts."""
     if not spec.task or spec.predict is not None:
         return None
-    return ModelFiles(files.model, spec.task, read_model_arguments(files.model), files.example, behavior=spec.behavior)
+    return ModelFiles(files.model, spec.task, read_model_arguments(files.model), files.example)
 
 
 def name_device(spec: Spec, gpu: str) -> str:

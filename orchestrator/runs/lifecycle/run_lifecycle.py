@@ -91,7 +91,7 @@ from ripieno.orchestrator.runs.lifecycle.worker_start import (
     check_replacements,
 )
 from ripieno.orchestrator.runs.replay.dataset_change_detection import DataWatch
-from ripieno.orchestrator.runs.replay.journal_replay import ReplayCheck, build_replay_core
+from ripieno.orchestrator.runs.replay.journal_replay import ReplayCheck
 from ripieno.orchestrator.runs.replay.mlflow_sync import retry_registration
 from ripieno.orchestrator.runs.replay.stored_run_reader import (
     RecordedRun,
@@ -526,7 +526,7 @@ def _build_end_record(run: OpenRun, ending: RunEnd, core: Core, reason: str = ""
 def _summarize_whole_run(run: OpenRun, ending: RunEnd, session_summary: Summary) -> Summary:
     """Summarize the whole run from its journal, including the part that earlier engines ran."""
     try:
-        return summarize_journal(run.spec, run.journal.records(), build_replay_core(run.spec, run.files))
+        return summarize_journal(run.spec, run.journal.records(), build_core(run.spec))
     except JournalDamaged:
         if run.spec.keep_journal == "all":
             raise

@@ -10,7 +10,6 @@ from typing import Any
 
 from torch.utils.data import Subset
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.runtime.models.model_ancestry import Parent, find_parents, load_trained_samples
 from ripieno.orchestrator.runtime.models.previous_stage_artifacts import load_task_with_previous
@@ -33,8 +32,6 @@ WHOLE = 0.9
 
 def inherit_splits(spec: Spec) -> Spec:
     """Return the spec with the data seed of the models that it names, and with room for all proxy sets."""
-    if not behaviors.keeps_samples_held_out(spec.behavior):
-        return spec
     stages = _list_stages(spec)
     parents = [parent for stage in stages for parent in find_parents(stage)]
     sizes = [proxy.samples for stage in stages if (proxy := _find_largest_proxy(stage))]
@@ -54,8 +51,6 @@ def check_held_out(spec: Spec, contexts: Mapping[str, Context]) -> Iterator[Viol
 
     Cost: up to 0.2 s for each split. A parent without a record of its samples loads its data again.
     """
-    if not behaviors.keeps_samples_held_out(spec.behavior):
-        return
     check, trained, stages = _Check(spec), list[TrainedSamples](), _list_stages(spec)
     record: dict[tuple[str, str], TrainedSamples] = {}
     for number, stage in enumerate(stages):
@@ -227,7 +222,8 @@ def _name_scored_training_samples(stage: Spec) -> str:
     if stage.search and stage.search.folds:
         return "search.folds"
     for federate in list_federations(stage):
-        if not federate.has_real_sites and (federate.personal or federate.evaluate_clients):
+        is_evaluated = federate.evaluate_clients or (federate.personal and federate.evaluate_clients is None)
+        if not federate.has_real_sites and is_evaluated:
             return "federate.personal" if federate.personal else "federate.evaluate_clients"
     return ""
 

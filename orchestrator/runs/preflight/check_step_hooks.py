@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.merge.merge_input_validation import find_merge_inputs, get_common_arguments
 from ripieno.orchestrator.spec.gradient_exchange_selection import choose_exchange
@@ -14,7 +13,6 @@ from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_
 from ripieno.trainers import Context, Task
 from ripieno.trainers.errors import HookInvalid
 from ripieno.trainers.hooks.hook_parameter_selection import select_parameters
-from ripieno.trainers.hooks.task_hooks import has_hook
 from ripieno.trainers.tasks.after_step_context import CLIENT_ARGUMENTS, HOOK_ARGUMENTS
 
 DENSE = 0.99
@@ -23,16 +21,15 @@ DENSE = 0.99
 
 def check_hook_support(stage: Spec, task: Task, prefix: Keys, task_keys: Keys) -> Iterator[Violation]:
     """Reject a hook that cannot be called, and options under which it would not be. Warn of waits for stragglers."""
-    hooks = HOOK_ARGUMENTS if behaviors.calls_step_hooks(stage.behavior) else {}
     clients = CLIENT_ARGUMENTS if stage.federate and stage.federate.own_training is not False else {}
-    for name, arguments in (hooks | clients).items() if behaviors.calls_hooks_by_position(stage.behavior) else ():
+    for name, arguments in (HOOK_ARGUMENTS | clients).items():
         if task._overrides_hook(name) and not task._defines_hook(name) and not (stage.predict or stage.compress):
             why = (
                 f"has a method {type(task).__name__}.{name}() that cannot be called as this hook. Give it the "
                 f"arguments (self, {', '.join(arguments)}) or, if it is no hook, another name."
             )
             yield reject(task_keys, why)
-    for name in (name for name in hooks if has_hook(task, name)):
+    for name in (name for name in HOOK_ARGUMENTS if task._defines_hook(name)):
         method = f"{type(task).__name__}.{name}()"
         if (conflict := find_hook_conflict(stage, has_step_hooks=name == "after_step")) is not None:
             why = f"cannot be combined with the hook {method}. Remove {format_keys(conflict)} or the hook."

@@ -14,7 +14,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ripieno._shared import behaviors
+from ripieno._shared.run_format import FORMAT
 from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.device_errors import may_be_device_fault
 from ripieno.cluster.forkserver import Child, ChildEnded, ForkServer, ForkServerUnavailable
@@ -35,6 +35,12 @@ if TYPE_CHECKING:
     from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
     from ripieno.orchestrator.runtime.workers.temporary_worker import SingleWorker
 
+OTHER_RELEASE = Violation(
+    (("task",),),
+    "task: the process that checks the task runs another Ripieno release than the run's main process. Install one "
+    "release on all machines, and start the run again.",
+)
+
 
 def check_in_child(fork_server: ForkServer, source: Source, spec: Spec) -> Sequence[Violation]:
     """Run `check_user_code` in a child of the fork server, or in this process if none can be started.
@@ -46,7 +52,7 @@ def check_in_child(fork_server: ForkServer, source: Source, spec: Spec) -> Seque
     with Connection(parent_end.detach()) as connection:
         try:
             with child_end:
-                request = encode_value(_build_request(source, spec)).encode()
+                request = encode_value(_build_request(source)).encode()
                 streams = child_end.fileno(), 2, 2  # stdout may be reserved for JSON
                 child = fork_server.fork(f"{__name__}:serve", "", name="dry-run", path=sys.path, streams=streams)
         except ForkServerUnavailable, TypeError:
@@ -71,16 +77,16 @@ def serve(_: str) -> None:
     with Path(os.devnull).open() as devnull:
         os.dup2(devnull.fileno(), 0)  # user code may read stdin
     spec = _read_request(json.loads(connection.recv_bytes()))
-    connection.send_bytes(encode_value(_run_checks(spec)).encode())
+    connection.send_bytes(encode_value(_run_checks(spec) if spec else ([OTHER_RELEASE], {})).encode())
 
 
-def _build_request(source: Source, spec: Spec) -> dict[str, Any]:
-    """The checking process may have been upgraded, and must not reply with keys that this engine does not know."""
-    return {**source.data, "behavior": spec.behavior}
+def _build_request(source: Source) -> dict[str, Any]:
+    return {**source.data, "format": FORMAT}
 
 
-def _read_request(data: Mapping[str, Any]) -> Spec:
-    return validate_fields(Source({"behavior": behaviors.UNSENT_CHECK_BEHAVIOR, **data}))[0]
+def _read_request(data: Mapping[str, Any]) -> Spec | None:
+    """Return the spec to check, or None if an engine of another release sent it."""
+    return validate_fields(Source(dict(data)))[0] if data.get("format") == FORMAT else None
 
 
 def _run_checks(spec: Spec, use_gpu: bool = False) -> tuple[Sequence[Violation], Mapping[str, tuple[Path, list[Path]]]]:
@@ -125,7 +131,7 @@ def check_on_worker(
         return refusals
     try:
         with launch_single_worker(spec, cluster) as worker:
-            report = _request_report(worker, _build_request(source, spec))
+            report = _request_report(worker, _build_request(source))
             cluster.gpu = worker.gpu
     except NoPlace as error:
         if isinstance(error, WorkerTimeout) and start_reporter.can_requeue:
@@ -187,7 +193,8 @@ def _suspect_gpu(worker: SingleWorker, errors: Sequence[str]) -> bool:
 
 
 def _report_from_worker(folder: SharedFolder, data: Any) -> _Report:
-    spec = _read_request(data)
+    if (spec := _read_request(data)) is None:
+        return _Report([OTHER_RELEASE], [], {})
     without_task = check_without_task(spec)
     violations, source_files = _run_checks(spec, use_gpu=spec.resources.per_worker.gpu > 0)
     return _Report(violations, without_task, source_files)

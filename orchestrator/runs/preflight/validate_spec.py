@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.engine.storage.run_lookup import NoSuchRun, find_run
+from ripieno.orchestrator.records.stored_specs import upgrade_given
 from ripieno.orchestrator.runs.preflight.check_environment import (
     check_before_parents,
     check_environment,
@@ -163,7 +165,8 @@ def read_source(spec_input: SpecInput) -> Source:
         data = spec_input.model_dump(mode="json")
         _drop_open_keys(spec_input, data)
         return Source({**data, "tracking": tracking})
-    return Source(dict(spec_input)) if isinstance(spec_input, Mapping) else read_file(Path(spec_input))
+    source = Source(dict(spec_input)) if isinstance(spec_input, Mapping) else read_file(Path(spec_input))
+    return replace(source, data=upgrade_given(source.data))
 
 
 def _drop_open_keys(section: object, data: Any) -> None:

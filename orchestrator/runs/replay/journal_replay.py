@@ -10,42 +10,19 @@ from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Journal, Observer, Values
 from ripieno.orchestrator.engine.core.messages import NO_ACTIONS, Actions, ClosedRound, DecisionRecord, EventBatch, Row
 from ripieno.orchestrator.engine.journal.code_version import CodeVersion, get_code_version
-from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Ended, Kept, Record, Resumed, Snapshot, Started
 from ripieno.orchestrator.engine.journal.snapshots import RUN_START, RestorePoint, Snapshots, from_json
-from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import iter_unfinished_work
 from ripieno.orchestrator.errors import DecisionMismatch, JournalDamaged, RunFailed
-from ripieno.orchestrator.runs.compat.unjournaled_choices import (
-    adopt_recorded_hash,
-    has_unjournaled_configs,
-    load_stored_configs,
-    record_missing_choices,
-)
 from ripieno.orchestrator.runs.replay.lost_tensor_recomputation import Lineage
 from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, read_replayable
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.spec import Spec
 
 
-def build_replay_core(spec: Spec, files: RunFolder) -> Core:
-    """Build a core for a stored run's journal."""
-    core = build_core(spec)
-    if has_unjournaled_configs(spec) and files.snapshots.is_dir():
-        points = Snapshots(files.snapshots).points(JournalReader(files.journal, files.run))
-        load_stored_configs(core, next(points))
-    return core
-
-
-def _handle_journaled(core: Core, batch: EventBatch) -> Actions:
-    actions = core.handle(batch)
-    record_missing_choices(core, batch)
-    return actions
-
-
 def _follow_decisions(core: Core, record: EventBatch | Ended) -> bool:
     """Return True if the core's decisions so far are those that the record's hash covers."""
-    return record.decisions in ("", core.state.decisions) or adopt_recorded_hash(core, record)
+    return record.decisions in ("", core.state.decisions)
 
 
 def drop_retried_failures(records: Iterable[Record], *, continuing: bool = False) -> Iterator[Record]:
@@ -90,7 +67,7 @@ def replay_batch(core: Core, batch: EventBatch, code: CodeVersion) -> Actions:
     if not _follow_decisions(core, batch):
         raise DecisionMismatch(core.state.batches_handled, str(code), str(get_code_version()))
     try:
-        return _handle_journaled(core, batch)
+        return core.handle(batch)
     except RunFailed:
         raise
     except Exception as error:
@@ -140,7 +117,7 @@ def restore(
 
 def restore_stored_core(run: RecordedRun) -> Core:
     """Return a stored run's core at the end of its journal, or just before its failure."""
-    core = build_replay_core(run.spec, run.files)
+    core = build_core(run.spec)
     point = next(Snapshots(run.files.snapshots).points(run.journal)) if run.files.snapshots.is_dir() else RUN_START
     with suppress(RunFailed):
         restore(core, run.journal.records(point.since), point, run.started.code)
@@ -164,8 +141,6 @@ def replay_metric_rows(
     """
     earliest = points[-1]
     core = build_core(spec)
-    if has_unjournaled_configs(spec):
-        load_stored_configs(core, points[0])
     if earliest.state is not None:
         load_snapshot(core, earliest)
     try:
@@ -252,7 +227,7 @@ class ReplayCheck:
             self.differing.append(f"journal entry {self.core.state.batches_handled}: {DECISIONS_DIFFER}")
             return
         try:
-            actions = _handle_journaled(self.core, batch)
+            actions = self.core.handle(batch)
         except RunFailed as failed:
             self.failed = failed
             self._show(batch, NO_ACTIONS)
@@ -282,9 +257,7 @@ def replay_decisions(folder: Path) -> Iterator[DecisionRecord | ClosedRound]:
     """
     run = read_replayable(folder)
     try:
-        for _, actions in replay_actions(
-            build_replay_core(run.spec, run.files), run.journal.records(), run.started.code
-        ):
+        for _, actions in replay_actions(build_core(run.spec), run.journal.records(), run.started.code):
             yield from actions.decided
             yield from actions.closed
     except RunFailed:

@@ -13,8 +13,9 @@ from ripieno.orchestrator.engine.journal.records import Ended, Record, Resumed
 from ripieno.orchestrator.engine.journal.snapshots import Snapshots
 from ripieno.orchestrator.errors import DecisionMismatch, RunFailed
 from ripieno.orchestrator.runs.compat.first_release_journal import read_losses
-from ripieno.orchestrator.runs.replay.journal_replay import build_replay_core, load_snapshot, replay_batch
+from ripieno.orchestrator.runs.replay.journal_replay import load_snapshot, replay_batch
 from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun
+from ripieno.orchestrator.runs.state_machine_factory import build_core
 
 
 class JournalFollower[T: Observer]:
@@ -68,7 +69,7 @@ class JournalFollower[T: Observer]:
         return self._position
 
     def _begin(self) -> None:
-        self._core, self.observer = build_replay_core(self._run.spec, self._run.files), self._observe()
+        self._core, self.observer = build_core(self._run.spec), self._observe()
         self._code, self._records = self._run.started.code, None
         # _newest: position of the last event batch, if only end records follow it
         self._position, self._newest, self._failed = 0, -1, False

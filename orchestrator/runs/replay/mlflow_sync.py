@@ -14,8 +14,9 @@ from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.errors import BadInput, JournalDamaged
 from ripieno.orchestrator.runs.location.decision import choose_location, find_command_cluster
 from ripieno.orchestrator.runs.location.entry_points import STORED_RUN, Call
-from ripieno.orchestrator.runs.replay.journal_replay import ReplayCheck, build_replay_core
+from ripieno.orchestrator.runs.replay.journal_replay import ReplayCheck
 from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, list_stage_folders, read_run
+from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.runtime.environment.environment_activation import activate_for_reading
 from ripieno.orchestrator.runtime.summary.registration_outcome import apply_stage_registrations
@@ -117,7 +118,7 @@ def _send_missing(run: RecordedRun, destination: Destination, options: str = "")
     left_out = _explain_unreplayable(run)
     tracker = Tracker.catch_up(started, files.path, destination, WRITER_TIMEOUT_S, options)
     if not left_out:
-        core = build_replay_core(spec, files)
+        core = build_core(spec)
         ReplayCheck(core, [tracker]).run(journal.records())
         tracker.follow(get_verb(spec).children(spec, core.strategy))
     final = load_final(files.path) or FinalRecord("interrupted")
@@ -164,6 +165,6 @@ def _explain_unreplayable(run: RecordedRun) -> str:
 
 def _replays_identically(run: RecordedRun) -> bool:
     """Return whether this code reproduces the run's decisions."""
-    compared = ReplayCheck(build_replay_core(run.spec, run.files))
+    compared = ReplayCheck(build_core(run.spec))
     compared.run(run.journal.records())
     return not compared.differing

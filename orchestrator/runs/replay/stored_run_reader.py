@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ripieno._shared.behaviors import BEHAVIOR
 from ripieno.orchestrator.engine.journal.reader import JournalReader, list_segments
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.journal.snapshots import Snapshots
@@ -57,15 +56,14 @@ class Resubmission(msgspec.Struct, frozen=True):
 def save_resubmission(files: RunFolder, new: Resubmission) -> None:
     """Store a resubmission, with its secrets in place of the earlier ones of the run and its stages."""
     parts = {"environment": dict(new.environment)} | ({"storage": new.storage} if new.storage else {})
-    spec = {"behavior": BEHAVIOR, **parts}
     for folder in (files.path, *list_state_entries(files.state, f"{files.run}.*-*")):
         stage = STAGE_NAME_PATTERN.fullmatch(folder.name)
         if folder == files.path or (stage and stage["chain"] == files.run and RunFolder(folder).spec.exists()):
             before = load_withheld(RunFolder(folder))
-            after = {keys: value for keys, value in before.items() if keys[0] not in parts} | find_secrets(spec)
+            after = {keys: value for keys, value in before.items() if keys[0] not in parts} | find_secrets(parts)
             if before or after:
                 save_withheld(RunFolder(folder), after)
-    hidden = {key: value for key, value in hide_values(spec).items() if key in parts}
+    hidden = hide_values(parts)
     write_durably(files.resubmission, [msgspec.json.encode(msgspec.structs.replace(new, **hidden))])
 
 

@@ -12,7 +12,6 @@ from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from ripieno._shared import behaviors
 from ripieno.cluster.gpu_count_and_ip import count_local_gpus
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
@@ -32,7 +31,7 @@ from ripieno.orchestrator.merge.streaming_merge_plan import build_merge_plan, co
 from ripieno.orchestrator.records.stored_specs import parse_stored
 from ripieno.orchestrator.runs.location.decision import find_command_cluster
 from ripieno.orchestrator.runs.replay.dataset_change_detection import find_changed_splits
-from ripieno.orchestrator.runs.replay.journal_replay import ReplayCheck, build_replay_core, register_checksums
+from ripieno.orchestrator.runs.replay.journal_replay import ReplayCheck, register_checksums
 from ripieno.orchestrator.runs.replay.lost_tensor_recomputation import Lineage
 from ripieno.orchestrator.runs.replay.stored_run_reader import (
     find_model_folder,
@@ -40,6 +39,7 @@ from ripieno.orchestrator.runs.replay.stored_run_reader import (
     read_replayable,
     require_folders,
 )
+from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.runtime.environment.environment_activation import activate_for_reading
 from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runtime.summary.run_outcome_types import ReplayResult
@@ -74,7 +74,7 @@ def replay(folder: Path) -> ReplayResult:
     load_outcome(files.path)  # raises if the journal lost its end record
     if spec.of_files:
         return _replay_file_merge(files, spec, journal)
-    core = build_replay_core(spec, files)
+    core = build_core(spec)
     devices, exact = DeviceLog(spec), spec.exact
     comparison = ReplayCheck(core, [devices])
     with use_original_directory(started):
@@ -193,12 +193,11 @@ class DeviceLog:
     def __init__(self, spec: Spec) -> None:
         self.names: set[str] = set()
         self._sites = spec.section.has_real_sites  # sites' results are stored, not recomputed
-        self._unlabeled = GPU if not behaviors.labels_worker_devices(spec.behavior) and spec.started_on_gpus else "cpu"
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         for event in () if self._sites else batch.events:
             if isinstance(event, Joined) and event.role == WORKER:
-                self.names.add(event.labels.get(DEVICE, self._unlabeled))
+                self.names.add(event.labels.get(DEVICE, "cpu"))
 
 
 @contextmanager

@@ -7,7 +7,6 @@ from dataclasses import replace
 from math import ceil, exp, log
 from typing import NamedTuple
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, hash_to_uniform
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
 from ripieno.orchestrator.runs.simulation.cluster_assumptions import (
@@ -119,8 +118,6 @@ def _explain_no_leases(spec: Spec, trace: RecordedRun | None) -> str:
         return "the exchange is central"
     if spec.train.has_local_optimizer:
         return "the workers take local steps"
-    if not behaviors.grants_leases(spec.behavior):
-        return f"the spec has behavior {spec.behavior}"
     if trace is not None and not trace.used_all_reduce:
         return f"run {trace.run} used the central exchange"
     return ""

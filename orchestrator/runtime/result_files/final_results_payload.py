@@ -9,7 +9,6 @@ from typing import Any, Protocol
 
 import msgspec
 
-from ripieno._shared.behaviors import FIRST_BEHAVIOR
 from ripieno.orchestrator.engine.storage.safe_file_writes import read_file, write_durably
 
 FILE = "final.msgpack"
@@ -25,7 +24,6 @@ class ModelFiles(msgspec.Struct, frozen=True):
         example: A safetensors file with one batch of model inputs.
         name: The model's name in MLflow.
         settings: The parameters that made the model. A section of the spec among them replaces that of the run.
-        behavior: That of the run.
     """
 
     weights: Path
@@ -34,7 +32,6 @@ class ModelFiles(msgspec.Struct, frozen=True):
     example: Path
     name: str = "model"
     settings: Mapping[str, str] = {}
-    behavior: int = FIRST_BEHAVIOR
 
 
 CHILD = "ripieno.child"

@@ -148,16 +148,6 @@ class Blocks(Struct, rename={"in_flight": "out", "steps_skipped": "passed_by"}):
         """Return the discarded blocks among these."""
         return [block for span in spans if self.discarded for block in range(*span) if block in self.discarded]
 
-    def take_block(self, work_id: int, block: int) -> Sequence[Span]:
-        """Assign a particular unassigned block to a work item."""
-        parts = ((Span(first, min(end, block)), Span(max(first, block + 1), end)) for first, end in self.left)
-        self.left = sorted(span for pair in parts for span in pair if span.first < span.end)
-        self.in_flight[work_id] = [Span(block, block + 1)]
-        return self.in_flight[work_id]
-
-    def is_unassigned(self, block: int) -> bool:
-        return any(first <= block < end for first, end in self.left)
-
     def iter_unassigned(self) -> Iterator[int]:
         """Iterate over the unassigned blocks, lowest first."""
         return (block for span in sorted(self.left) for block in range(*span))

@@ -11,7 +11,6 @@ from typing import Any
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.spaces.space_discretization import cover_options, discretize
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
@@ -50,7 +49,7 @@ def choose_training_settings(
     Args:
         inherited: Model arguments that the stage may get from an earlier search.
     """
-    if not behaviors.follows_lightning_settings(stage.behavior) or (located := _locate_training(stage)) is None:
+    if (located := _locate_training(stage)) is None:
         return
     keys, section = located
     if not isinstance(context.task, LightningTask):
@@ -73,7 +72,7 @@ def choose_training_settings(
 def choose_evaluation_batch(spec: Spec, context: Context) -> Iterator[Violation]:
     """Yield a Lightning task's own size of validation batches as a fallback. A hook may average over batches."""
     is_open = "evaluation_batch_size" not in spec.model_fields_set
-    if is_open and isinstance(context.task, LightningTask) and behaviors.follows_lightning_settings(spec.behavior):
+    if is_open and isinstance(context.task, LightningTask):
         size = None
         with suppress(Exception, SystemExit):  # the dry run reports errors of the data
             size = context.task._describe_loading(Split.VALIDATION).get("batch_size")

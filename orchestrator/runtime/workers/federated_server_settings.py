@@ -8,7 +8,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from ripieno._shared import behaviors
 from ripieno.cluster.certificates import CertificateInvalid, load_server
 from ripieno.cluster.worker_connections import Address, AddressInvalid
 from ripieno.cluster.worker_connections.federated_site_authentication import Sites
@@ -46,8 +45,6 @@ def _describe_server_model(spec: Spec, paths: Sequence[str]) -> ComputeOptions:
     """Return the options with the classes and columns of the server's data, which every site must follow."""
     from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 
-    if not behaviors.records_model_interface(spec.behavior):
-        return spec.compute
     description = LocalTask(spec, paths).describe_data()
     labels = json.dumps(description.labels) if description.labels and description.interface.classes else ""
     interface = replace(description.interface, task="")  # a site may fit the preprocessing to its own data

@@ -120,7 +120,7 @@ def make_executor(values: Values, context: Context, run: RunOperation = run_oper
 
 
 def _scope_draws(context: Context) -> AbstractContextManager[None]:
-    """Hide a site's random numbers, whichever operation and behavior version its server asks for."""
+    """Hide a site's random numbers, whichever operation its server asks for."""
     if context.is_site:
         return keep_draws_secret(context.device)
     return nullcontext()

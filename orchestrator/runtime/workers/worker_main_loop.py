@@ -97,7 +97,7 @@ class WorkerSettings:
         if data["delay"] is not None:
             data["delay"] = Pareto(**data["delay"])
         if data["training"] is not None:
-            data["training"] = msgspec.convert(data["training"], TaskSettings)
+            data["training"] = msgspec.convert({"format": None, **data["training"]}, TaskSettings)
         return cls(**data)
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 
 import msgspec
 
-from ripieno._shared import behaviors
+from ripieno._shared.run_format import FORMAT
 from ripieno.orchestrator.engine.core.messages import WORKER
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 from ripieno.orchestrator.runtime.workers.output_capture import attach_to_run
@@ -23,9 +23,6 @@ if TYPE_CHECKING:
 
 GPU = "gpu"
 """The `TaskSettings.device` of a worker that reserved a GPU: the accelerator that torch finds in its process."""
-
-SERVES_GUARDED_SITES = "serves_guarded_sites"
-"""Sent to sites since release 0.5.0: the server takes the results of a site with an accepted spec."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +39,8 @@ class TaskSettings:
         data: Overrides the task's `folder` attribute, unless empty.
         gpu_fraction: The share of the GPU's memory that the process may allocate.
         is_site: The gang is a real site's.
-        pass_sizes: See `BatchDivision`. An engine of an earlier release sends none.
+        pass_sizes: See `BatchDivision`.
+        format: That of the engine's release. A worker of another release would compute other values.
     """
 
     task: str
@@ -60,27 +58,37 @@ class TaskSettings:
     compute: ComputeOptions = field(default_factory=ComputeOptions)
     is_site: bool = False
     pass_sizes: dict[str, int] | None = None
+    format: int | None = FORMAT
 
     def encode_for_sites(self) -> bytes:
         """Serialize the settings that sites receive, as JSON."""
         shared = {name: getattr(self, name) for name in ("task", "seed", "threads", "deterministic")}
         compute = msgspec.structs.replace(self.compute, splits=SplitOptions(seed=self.compute.splits.seed))
-        return msgspec.json.encode(shared | {"compute": compute, SERVES_GUARDED_SITES: True})
+        return msgspec.json.encode({"format": FORMAT, "settings": shared | {"compute": compute}})
 
     @classmethod
     def from_engine(cls, encoded: bytes) -> Self:
         """Parse the output of `encode_for_sites`. Raises ValueError."""
         try:
-            values = json.loads(encoded)
+            sent = json.loads(encoded)
+            _require_same_release(sent.get("format"))
+            values = sent["settings"]
             settings = cls(str(values["task"]), int(values["seed"]), int(values["threads"]))
-            options = {"behavior": behaviors.UNSENT_BEHAVIOR, **values.get("compute", {}), "profile": None}
-            compute = msgspec.convert(options, ComputeOptions)
+            compute = msgspec.convert({**values["compute"], "profile": None}, ComputeOptions)
             return replace(settings, deterministic=values["deterministic"], compute=compute)
-        except (KeyError, TypeError) as error:
+        except (AttributeError, KeyError, TypeError) as error:
             raise ValueError(
                 f"the task settings received from the run are invalid: {error!r}. Check that all machines run the "
                 "same version of Ripieno"
             ) from error
+
+
+def _require_same_release(sent_format: object) -> None:
+    if sent_format != FORMAT:
+        raise ValueError(
+            f"the run's main process belongs to another Ripieno release (format {sent_format or 'not given'}, but "
+            f"{FORMAT} here). Install one release on all machines, and resume the run"
+        )
 
 
 def resolve_device(name: str) -> torch.device:
@@ -101,7 +109,7 @@ def resolve_device(name: str) -> torch.device:
 def init_worker_context(training: TaskSettings, role: str = WORKER) -> Context:
     """Configure this process as a dedicated worker, load the task and return its context.
 
-    Raises RuntimeError if the device is unavailable. Errors from importing the task propagate.
+    Raises RuntimeError if the device is unavailable, ValueError for another release's engine, and the task's errors.
     """
     from ripieno.orchestrator.runtime.workers.data_versions import report_data_digests
     from ripieno.trainers import (
@@ -115,6 +123,7 @@ def init_worker_context(training: TaskSettings, role: str = WORKER) -> Context:
     from ripieno.trainers.devices import limit_memory
     from ripieno.trainers.training.batch_division import BatchDivision
 
+    _require_same_release(training.format)
     attach_to_run()
     if Path(training.folder).is_dir():
         os.chdir(training.folder)

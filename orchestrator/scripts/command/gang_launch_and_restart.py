@@ -9,7 +9,6 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec import Struct, field
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn, WarningText
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
 from ripieno.orchestrator.engine.core.messages import (
@@ -94,17 +93,14 @@ class GangRestarts(Strategy):
 
     model = None
 
-    def __init__(self, command: Command, patience_s: float, behavior: int = behaviors.BEHAVIOR) -> None:
-        self._behavior = behavior
+    def __init__(self, command: Command, patience_s: float) -> None:
         self._workers = [f"{WORKER}-{number}" for number in range(command.max_worker_count)]
         self._command, self._patience_s, self._retries = command, patience_s, command.retries
         self.state, self._rounds = CommandState(), Actions()
 
     @property
     def _ranks(self) -> RankMembership:
-        return RankMembership(
-            self.state.ranks, replaces=not self._command.launcher, patience_s=self._patience_s, behavior=self._behavior
-        )
+        return RankMembership(self.state.ranks, replaces=not self._command.launcher, patience_s=self._patience_s)
 
     @property
     def needed_workers(self) -> int:
@@ -142,8 +138,7 @@ class GangRestarts(Strategy):
     def _start_nodes(self, idle: WorkerAvailability) -> list[Work]:
         state, free = self.state, idle.free.keys() - self.state.running.keys() - set(self.state.done)
         nodes = {worker: node for node, worker in enumerate(self._workers) if worker in free}
-        joins = state.ranks.is_training and behaviors.outlasts_failed_replacements(self._behavior)
-        shared = state.shared | ({JOINS: True} if joins else {})
+        shared = state.shared | ({JOINS: True} if state.ranks.is_training else {})
         state.running.update(dict.fromkeys(nodes, False))
         return [self._make_work(COMMAND, worker, {**shared, "node": node}) for worker, node in nodes.items()]
 
@@ -163,7 +158,7 @@ class GangRestarts(Strategy):
         """Tell each node to restart single ranks, and again once the script can do without rank 0."""
         state = self.state
         params: dict[str, Json] = {"start": start, "kill": []}
-        if state.ranks.any_rank_saves and behaviors.outlasts_failed_replacements(self._behavior):
+        if state.ranks.any_rank_saves:
             params[ANY_RANK_SAVES] = True
             if state.saving_start != start:
                 state.saving_start = start

@@ -12,7 +12,6 @@ from typing import NamedTuple
 from msgspec import Struct, field
 from msgspec.structs import asdict
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import (
     JOIN,
@@ -92,8 +91,7 @@ class RankMembership:
         patience_s: The longest pause for a lost rank 0, which usually writes the checkpoints and logs.
     """
 
-    def __init__(self, ranks: Ranks, *, replaces: bool, patience_s: float, behavior: int) -> None:
-        self._behavior = behavior
+    def __init__(self, ranks: Ranks, *, replaces: bool, patience_s: float) -> None:
         self._ranks = ranks
         self._members = ranks.exchange.members
         self._replaces = replaces
@@ -289,8 +287,7 @@ class RankMembership:
         if not (ranks.is_training and self._replaces):
             ranks.is_halted = True
         elif was_member and warns and self.is_elastic and not self.is_complete:
-            if name == FIRST or behaviors.restarts_after_any_lost_rank(self._behavior):
-                ranks.changed_step = ranks.step
+            ranks.changed_step = ranks.step
             ranks.exchange.warn(
                 Warn.RECOVERED.text(
                     f"{name} was lost {ranks.exchange.now_s:.0f} s into the run; the others keep their state"

@@ -23,7 +23,6 @@ USED_KEYS = {
     "seed",
     "threads",
     "times",
-    "behavior",
     "format",
 }
 UNUSED_KEYS = (*(key for key in Spec.model_fields if key not in USED_KEYS), "times.hard_deadline_s", "times.snapshot_s")

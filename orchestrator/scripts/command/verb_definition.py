@@ -48,7 +48,7 @@ def _get_section(spec: Spec) -> Command:
 
 
 def _build_strategy(spec: Spec) -> GangRestarts:
-    return GangRestarts(_get_section(spec), spec.times.patience_s, spec.behavior)
+    return GangRestarts(_get_section(spec), spec.times.patience_s)
 
 
 def _build_goal(spec: Spec) -> Goal:

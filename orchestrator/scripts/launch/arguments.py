@@ -32,15 +32,14 @@ def build_arguments(
 
     Args:
         names: All parameters of the space. An argument that names one which `config` lacks is left out.
-        style: See `search.argument_style`. "verbatim" is for searches of behavior 2, which know no scripts.
-            "none" appends nothing.
+        style: See `search.argument_style`. "none" appends nothing.
 
     Raises:
         ValueError: A value cannot stand at its placeholder.
     """
-    texts = {name: text for name, text in built_in.items() if name not in names and style != "verbatim"}
+    texts = {name: text for name, text in built_in.items() if name not in names}
     texts |= {name: format_value(value) for name, value in config.items()}
-    script = None if style == "verbatim" else find_script(command)
+    script = find_script(command)
     arguments = []
     for index, argument in enumerate(command):
         found = find_placeholders(argument, is_script=index == script)

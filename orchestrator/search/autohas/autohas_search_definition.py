@@ -6,7 +6,6 @@ import json
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
 from ripieno.orchestrator.engine.spaces.space_discretization import Category, discretize
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space
@@ -91,8 +90,6 @@ def build_settings(spec: Spec) -> AutohasSettings:
             confirm.seeds,
             search.epochs,
             search.keep,
-            behaviors.checks_autohas_against_chance(spec.behavior),
-            behaviors.fails_arbitrary_choice(spec.behavior),
         ),
         policy=policy,
         candidates=_count_candidates(search),
@@ -104,11 +101,9 @@ def build_settings(spec: Spec) -> AutohasSettings:
         share_steps=options.share_steps,
         group_by=tuple(options.group_by),
         warm_up=_count_warm_up_rounds(search),
-        keeps_warm_up=behaviors.keeps_autohas_warm_up(spec.behavior),
         confident=options.confident,
         late=options.late,
         costs=ModelCosts(cost.targets, cost.weight, cost.limit, cost.min_share or 0.0) if cost else ModelCosts(),
-        widen=behaviors.widens_autohas_validation(spec.behavior),
         on_workers=spec.passes_on_workers,
     )
 

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.spaces.architecture_parameters import list_covering_architectures
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
@@ -85,10 +84,9 @@ def _build_strategy(spec: Spec) -> SupernetSearch:
         steps=search.budget_steps,
         gpu_s=search.budget_gpu_s,
         gpus=spec.resources.per_worker.gpu,
-        keeps_timing=behaviors.keeps_timing_supernet(spec.behavior),
         costs=short.costs,
         continues=continues_supernet(spec),
-        near_limit=has_range and not options.retrain and behaviors.samples_near_cost_limit(spec.behavior),
+        near_limit=has_range and not options.retrain,
     )
     return SupernetSearch(settings, training)
 

@@ -78,7 +78,7 @@ def describe_unshared_layer(spec: Spec, task: Task) -> str:
         arguments = training.build_model_arguments({k: v for k, v in config.items() if k.startswith(MODEL)})
         if arguments not in (*covering, *sampled):
             sampled.append(arguments)
-    return find_unshared_parameter(partial(_build_model, task), covering, sampled, spec.behavior) if sampled else ""
+    return find_unshared_parameter(partial(_build_model, task), covering, sampled) if sampled else ""
 
 
 def check_supernet_start(spec: Spec, start: str, context: Context | None) -> Iterator[Violation]:

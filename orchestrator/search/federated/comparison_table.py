@@ -74,12 +74,12 @@ class Cell:
     def method(self) -> str:
         return self.federate.aggregation.method if self.federate else ""
 
-    def describe_method(self, behavior: int) -> str:
+    def describe_method(self) -> str:
         """Say what the row's name does not: how its rule differs from a paper's, and how often its server trained."""
         if self.federate is None:
             return ""
         notes = []
-        if departure := describe_departure(self.federate, behavior):
+        if departure := describe_departure(self.federate):
             notes.append(departure if self.method in self.labels else f"{self.method}, {departure}")
         if counts := [trial.final[TRAINED_ROUNDS] for trial in self.finished if TRAINED_ROUNDS in trial.final]:
             rounds = f"{round(fmean(counts), 1):g} of {self.federate.rounds:,} rounds"
@@ -132,11 +132,7 @@ def write_comparison(spec: Spec, trials: Sequence[Trial], folder: Path) -> Pairs
         ]
         rows.append([*cell.labels, *(_format_entry(values, digits, seeds) for values, digits in entries)])
     notes = [f"{', '.join(cell.labels)}: {text}" for cell in cells if (text := cell.describe_problems())]
-    caveats = [
-        f"{', '.join(cell.labels) or 'all seeds'}: {text}"
-        for cell in cells
-        if (text := cell.describe_method(spec.behavior))
-    ]
+    caveats = [f"{', '.join(cell.labels) or 'all seeds'}: {text}" for cell in cells if (text := cell.describe_method())]
     notes += caveats
     warnings = [*list_trial_warnings(trials)]  # the summary starts with them
     bound = "at least" if search.direction == "max" else "at most"

@@ -21,7 +21,6 @@ from ripieno.orchestrator.search.federated.flower_server_simulation import Flowe
 from ripieno.orchestrator.search.federated.trial_simulation import Simulation
 from ripieno.orchestrator.search.strategy.trial_records import DIVERGED_IN, FINAL, TESTED, TRAFFIC, UNTRAINED, WROTE
 from ripieno.orchestrator.spec import Federate, Spec
-from ripieno.orchestrator.spec.federate_section import EARLIER_AGGREGATION
 from ripieno.orchestrator.spec.federated_search import SEED, configure_federation
 from ripieno.trainers import Context, Split, Tensors
 from ripieno.trainers.errors import ClientResultInvalid
@@ -48,7 +47,7 @@ class FederatedTrialParams(TrialParams, frozen=True, kw_only=True):
 
     def configure(self) -> Federate:
         """Return the trial's own `federate` section."""
-        base = Federate.model_validate({"aggregation": EARLIER_AGGREGATION, **self.federate})
+        base = Federate.model_validate(self.federate)
         return Federate.model_validate(configure_federation(base, self.config))
 
 
@@ -106,7 +105,7 @@ def run_segment(inputs: Mapping[str, Tensors], request: FederatedTrialParams, co
             final |= simulation.evaluate_clients()
         final |= _report_rounds(simulation)
         metrics |= {FINAL + name: value for name, value in final.items()}
-    if request.last and settings.counts_trained and 2 * (trained := simulation.count_trained()) < settings.population:
+    if request.last and settings.own_training and 2 * (trained := simulation.count_trained()) < settings.population:
         metrics[FINAL + UNTRAINED] = float(settings.population - trained)
     if "beaten" in metrics:
         return {}, metrics
@@ -133,7 +132,7 @@ def _report_rounds(simulation: Simulation) -> dict[str, float]:
 
 def _build_strategy(federate: Federate, model: Mapping[str, Json], context: Context) -> Federation | BufferedFederation:
     """Return the trial's strategy. Raises ValueError for a configuration that the preflight checks did not try."""
-    spec = Spec(federate=federate, seed=context.seed, behavior=context.task._compute.behavior)
+    spec = Spec(federate=federate, seed=context.seed)
     for violation in validate_federate(spec):
         raise ValueError(violation.message)
     strategy = FEDERATE.strategy(spec)

@@ -17,7 +17,6 @@ from typing import NamedTuple
 import msgspec
 import torch
 
-from ripieno._shared import behaviors
 from ripieno._shared.code_importer import get_active_files, is_copy
 from ripieno._shared.run_logging import log_scope, mute_logging
 from ripieno._shared.run_logging.log_functions import write_file
@@ -56,7 +55,7 @@ def run_federated_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json
     """Run a segment of a trial; see `run_segment`. Further metrics: WROTE<path>."""
     request = msgspec.convert(params, FederatedTrialParams)
     task = context.task
-    if not (isinstance(task, FlowerTask) and behaviors.isolates_flower_trials(task._compute.behavior)):
+    if not isinstance(task, FlowerTask):
         return run_segment(inputs, request, context)
     return _run_isolated(inputs, request, _describe_process(task, request, context), context)
 

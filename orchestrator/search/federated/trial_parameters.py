@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.spaces.search_space import Config
 from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
 from ripieno.orchestrator.search.federated.spec_validation import has_proxy_rule
 from ripieno.orchestrator.spec import Federate, Spec
-from ripieno.orchestrator.spec.federate_section import EARLIER_AGGREGATION
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,18 +29,13 @@ def build_federated_settings(spec: Spec) -> FederatedTrialSettings:
         "federate": _encode_federation(federate),
         "tested": search.method.name == "grid",
     }
-    if options["tested"] and behaviors.measures_targets_on_test_split(spec.behavior) and has_proxy_rule(spec):
+    if options["tested"] and has_proxy_rule(spec):
         options["tests_segments"] = True
     local = federate.local
     return FederatedTrialSettings(local.optimizer.settings, local.batch_size, options, search.build_arguments)
 
 
 def _encode_federation(federate: Federate) -> dict[str, Json]:
-    """Return the keys that differ from their defaults. In stored work items, no rule stands for the earlier default."""
+    """Return the keys that differ from their defaults."""
     ungrouped = {"together"} if federate.group_size == 1 else None  # a trial treats 1 and `auto` alike
-    changed = federate.model_dump(mode="json", exclude_defaults=True, exclude=ungrouped)
-    if federate.aggregation == EARLIER_AGGREGATION:
-        del changed["aggregation"]
-    else:
-        changed.setdefault("aggregation", federate.aggregation.name)
-    return changed
+    return federate.model_dump(mode="json", exclude_defaults=True, exclude=ungrouped)

@@ -8,7 +8,6 @@ from typing import Any
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.messages import Cause, Ref, Result, Work, WorkerAvailability, WorkResult
 from ripieno.orchestrator.federate.results.proxy_summary import COEFFICIENTS, KEPT, TRAINED, is_proxy_problem
 from ripieno.orchestrator.federate.strategy.client_evaluation import ClientEvaluation
@@ -80,11 +79,11 @@ class Simulation:
             versions.evaluation = versions.on_clients = None  # the trial evaluates at the end of each segment instead
             live = {*strategy.list_live_refs(), *(ref for _, _, refs, _ in pending for ref in refs.values())}
             self.values = {ref: value for ref, value in self.values.items() if ref in live}
-            if strategy.settings.counts_trained:
+            if strategy.settings.own_training:
                 self._require_room()
 
     def count_trained(self) -> int:
-        """Return the number of clients that have contributed an update, if the settings say `counts_trained`."""
+        """Return the number of clients that have contributed an update, if the settings say `own_training`."""
         return len(self.strategy.state.versions.trained or ())
 
     def evaluate_clients(self, *, required: bool = False) -> dict[str, float]:
@@ -142,8 +141,6 @@ class Simulation:
         progress.proxy_problems |= {name: 1.0 for name in metrics if is_proxy_problem(name)}
         if KEPT in metrics:
             progress.kept_rounds = (progress.kept_rounds or 0.0) + metrics[KEPT]
-        if not behaviors.records_proxy_use_of_trials(self._context.task._compute.behavior):
-            return
         if TRAINED in metrics:
             progress.trained_rounds = (progress.trained_rounds or 0.0) + metrics[TRAINED]
         shares = sorted((name for name in metrics if name.startswith(LAMBDA)), key=metrics.__getitem__)

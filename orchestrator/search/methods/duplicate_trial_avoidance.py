@@ -8,7 +8,7 @@ from typing import Protocol, TypeAlias
 
 import msgspec
 
-from ripieno.orchestrator.engine.core.journaled_choices import Sample, poll_config, recall_config
+from ripieno.orchestrator.engine.core.journaled_choices import CONFIG, Sample, poll_config, recall
 from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.spaces.search_space import Config
 from ripieno.orchestrator.engine.spaces.space_discretization import get_combination
@@ -63,7 +63,7 @@ class Proposals:
         if trial == self.trials:
             return None
         if trial in self._added:
-            started.append(recall_config(trial, lambda: dict(self._added[trial])))
+            started.append(recall(CONFIG, lambda: dict(self._added[trial])))
             return trial
         if self._started != trial:  # the searcher's state was replaced, or a trial was added
             self._keys = self._tried.union(_key(config) for n, config in enumerate(started) if n not in self._added)
@@ -73,7 +73,7 @@ class Proposals:
             return lambda: dict(self._sample_new(configs, history))
 
         if not getattr(self._draw, "is_slow", False):
-            started.append(recall_config(trial, lambda: dict(self._sample_new(started, list_history()))))
+            started.append(recall(CONFIG, lambda: dict(self._sample_new(started, list_history()))))
         elif (config := poll_config(trial, prepare)) is None:
             return None
         else:

@@ -41,7 +41,7 @@ def silence_optuna() -> Iterator[None]:
 def use_scipy_cdfs() -> Iterator[None]:
     """Let Optuna use SciPy's normal CDFs inside this context only, which halves TPE's time.
 
-    The results differ from Optuna's own in the last digits, so searches of release 0.1.0 need these.
+    The results differ from Optuna's own in the last digits.
     """
     functions = getattr(sys.modules.get("optuna.samplers._tpe._truncnorm"), "__dict__", {})  # private, so optional
     with _CDF_LOCK:

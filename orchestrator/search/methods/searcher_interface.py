@@ -75,7 +75,6 @@ class Scope:
         queued: Configurations to try first.
         is_extension: The earlier search's trials are part of this one, so not even its best are tried again.
         whole_epochs: An epoch cannot be divided, because it is a federated round.
-        finishes_leader: Successive halving trains its best trial for all of `epochs`, however few the trials are.
     """
 
     space: Space
@@ -87,7 +86,6 @@ class Scope:
     queued: tuple[Config, ...] = ()
     is_extension: bool = False
     whole_epochs: bool = False
-    finishes_leader: bool = True
 
     def round_up(self, epochs: float) -> float:
         """Round a budget up to one at which a trial can pause.

@@ -148,7 +148,7 @@ class Brackets:
     def _estimate_bracket_epochs(self, budgets: tuple[float, ...], share: float) -> float:
         reached = [round(self._proposals.trials * share / sum(self._shares))]
         for _ in budgets[1:]:
-            reached.append(max(self._divide_by_eta(reached[-1]), min(reached[-1], int(self._scope.finishes_leader))))
+            reached.append(max(self._divide_by_eta(reached[-1]), min(reached[-1], 1)))
         return sum_rung_epochs(budgets, reached)
 
     def _divide_by_eta(self, size: float) -> int:
@@ -170,7 +170,7 @@ class Brackets:
     def _find_stranded_leader(self) -> tuple[int, int] | None:
         """Return the bracket and the lowest rung whose best trial waits for results that can no longer come."""
         state = self.state
-        if not self._scope.finishes_leader or len(state.configs) < self._proposals.trials:
+        if len(state.configs) < self._proposals.trials:
             return None
         busy = {state.members[trial] for trial in state.running}
         for bracket, number in reversed(self._descending):

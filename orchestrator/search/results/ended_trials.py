@@ -5,7 +5,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
 from ripieno.orchestrator.engine.spaces.trial_score import WORST
 from ripieno.orchestrator.runtime.models.trial_table_rows import format_config_value
@@ -106,7 +105,7 @@ def build_trial_run(strategy: ObjectiveTrials, number: int, *, is_kept: bool = F
     if trial.score > WORST and metrics[-1:] != [(metric, value, last)]:
         last += bool(metrics)
         metrics.append((metric, value, last))
-    if behaviors.logs_reported_curves(strategy.settings.behavior) and number >= len(strategy.settings.earlier):
+    if number >= len(strategy.settings.earlier):
         del metrics[:-1]  # its worker has logged the curves
     metrics += [(name, other, last) for name, other in trial.others.items()]
     params = {"status": trial.status.value} if is_kept else {}

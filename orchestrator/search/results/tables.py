@@ -135,10 +135,9 @@ def _save_kept_models(finished: FinishedRun, best: Sequence[KeptTrial], objectiv
         finished.save_model(finished.values.get(trial.weights), trial.arguments, file)
     finished.release_workers()
     storage = store_as_residuals(written, search.residuals.share) if search.residuals and len(written) > 1 else ()
-    task, behavior = finished.spec.task, finished.spec.behavior
+    task = finished.spec.task
     models = [
-        ModelFiles(file, task, read_model_arguments(file), files.example, behavior=behavior) if file.exists() else None
-        for file in written
+        ModelFiles(file, task, read_model_arguments(file), files.example) if file.exists() else None for file in written
     ]
     return Results(
         [

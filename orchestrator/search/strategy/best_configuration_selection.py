@@ -128,8 +128,6 @@ class FinalSelectionSettings:
         seeds: Runs per configuration, >= 1.
         epochs: Length of each run.
         keep: Number of best runs whose weights are kept.
-        checks_chance: The strategy adds a `ChanceCheck`.
-        fails_at_chance: The strategy fails if that check shows its choice to be arbitrary.
     """
 
     plan: TrialPlan
@@ -137,8 +135,6 @@ class FinalSelectionSettings:
     seeds: int = 2
     epochs: float = 1.0
     keep: int = 8
-    checks_chance: bool = False
-    fails_at_chance: bool = False
 
 
 class FinalSelection(Struct, rename={"metric_error": "lacks"}):

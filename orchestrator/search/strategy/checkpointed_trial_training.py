@@ -44,8 +44,6 @@ class TrialPlan:
         deadline: Derive timeouts from the slowest epoch so far. Otherwise the pool derives them from the longest work
             item so far, which is too tight when a search starts with its shortest ones.
         folds: Number of folds for cross-validation; 0 uses the validation split.
-        send_epochs: Add `epochs` to segments, for the progress that hooks see.
-        patient: With `deadline`, a trial has no timeout until one of its own epochs has been timed.
     """
 
     training: TrialSettings
@@ -57,8 +55,6 @@ class TrialPlan:
     epochs: float = 0.0
     deadline: bool = True
     folds: int = 0
-    send_epochs: bool = False
-    patient: bool = False
 
     def value(self, completed: WorkResult) -> float | None:
         """Return the metric of a trial's work item, or None if it diverged, failed or lacks the metric."""
@@ -187,7 +183,7 @@ class SegmentQueue(Struct, rename={"in_flight": "out"}):
             **({"costs": costs} if (costs := [name for name in COSTS if name in plan.objectives]) else {}),
             **({"folds": plan.folds} if plan.folds else {}),
             **({"last": True} if end == plan.epochs else {}),
-            **({"epochs": plan.epochs} if plan.send_epochs else {}),
+            "epochs": plan.epochs,
         }
         if (
             end == chain.end
@@ -197,7 +193,7 @@ class SegmentQueue(Struct, rename={"in_flight": "out"}):
         inputs = {name: ref for name, ref in (("weights", chain.weights), ("optimizer", chain.optimizer)) if ref}
         estimated_s = max(MIN_TIMEOUT_S, PATIENCE * self.epoch_s * (end - chain.at))
         timeout_s = estimated_s if plan.deadline and self.epoch_s else None
-        if plan.deadline and plan.patient and not chain.at:
+        if plan.deadline and not chain.at:
             timeout_s = NO_TIMEOUT_S
         place = Place(prefer=chain.worker)
         return Work(work_id, 0, "trial", inputs, params, place, late=Late.KEEP, timeout_s=timeout_s)

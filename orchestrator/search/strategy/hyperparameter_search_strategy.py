@@ -73,8 +73,7 @@ class SearchSettings(SearchLimits):
         keep: Number of trials whose best weights are kept, >= 1.
         started: Start every trial from the weights START instead of a new initialization.
         stops: The searcher stops trials early, so their number is logged.
-        delivers_better_trial: The chosen configuration's finished trial is the model if it is clearly the better one.
-        shared_files: The only paths that several trials may write. None allows all.
+        shared_files: The only paths that several trials may write.
     """
 
     plan: TrialPlan
@@ -85,9 +84,8 @@ class SearchSettings(SearchLimits):
     keep: int = 8
     started: bool = False
     stops: bool = False
-    delivers_better_trial: bool = False
     on_workers: bool = False  # workers load the initial weights instead of the aggregator, which has no GPU
-    shared_files: tuple[str, ...] | None = None
+    shared_files: tuple[str, ...] = ()
 
 
 class ChosenTrial(Struct):
@@ -359,8 +357,7 @@ class TrialSearch(SteeredSearch):
             state.computed_s += completed.result.computed_s
             state.stepped = state.stepped or has_stepped(completed)
             state.table.record_result(chain, completed, value)
-            if self.settings.shared_files is not None:
-                state.table.require_own_files(completed.result.metrics, self.settings.shared_files)
+            state.table.require_own_files(completed.result.metrics, self.settings.shared_files)
             if chain.is_finished:
                 self._handle_trial_end(chain, completed, plan.score(value))
         else:
@@ -507,7 +504,7 @@ class TrialSearch(SteeredSearch):
 
     def _find_better_weights(self, trial: int, retrained: Ref) -> Ref:
         """Return a finished trial's own weights if they clearly beat its best retraining, as they may after PBT."""
-        if not self.settings.delivers_better_trial or self.trials[trial].status is not Status.DONE:
+        if self.trials[trial].status is not Status.DONE:
             return NONE
         score = next(run.score for run in self.confirmation.runs if run.weights == retrained)
         own = next((kept for kept in self.table.distinct(self.settings.top) if kept.trial == trial), None)

@@ -8,7 +8,6 @@ from typing import Any
 
 import msgspec
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.journaled_choices import is_config_pending
 from ripieno.orchestrator.engine.core.messages import (
@@ -125,20 +124,6 @@ class ObjectiveTrials(TrialOutcomes):
         self._check_limits()
         return () if state.ended == ended else [self._build_row(latest)]
 
-    def repeat_trials(self, configs: Sequence[tuple[int, dict[str, Json]]]) -> None:
-        """Run these trials with these configurations, because their results may belong to other ones."""
-        state = self._state
-        for number, config in configs:
-            trial = state.trials[number]
-            trial.config = config
-            if number not in state.active:
-                end = trial.epochs if trial.status is Status.STOPPED else None
-                state.failed -= trial.status is Status.FAILED
-                self._reopen(trial)
-                self._discard(number, Status.RUNNING, "")
-                state.front.pop(number, None)
-                self._queue_trial(number, ActiveTrial(end, is_repeated=True))
-
     @property
     def finished(self) -> bool:
         state = self._state
@@ -191,8 +176,7 @@ class ObjectiveTrials(TrialOutcomes):
             return False
         if state.kept_state and any(numbers for other, numbers in state.placed.items() if other != worker):
             return False  # the search has got more workers, but its trials depend on each other
-        awaits_stopping = not self._pruner and behaviors.awaits_stopping_trials(self.settings.behavior)
-        if resources and awaits_stopping and (state.stopping or state.to_stop):
+        if resources and not self._pruner and (state.stopping or state.to_stop):
             return False  # the searcher could continue a trial that still holds its resources
         while not state.queued:
             if state.ended_by or (segment := self.searcher.next()) is None:
@@ -233,8 +217,7 @@ class ObjectiveTrials(TrialOutcomes):
             return
         else:
             self._reopen(trial)
-            if behaviors.updates_continued_config(self.settings.behavior):
-                trial.config = self.settings.round_config(segment.config)
+            trial.config = self.settings.round_config(segment.config)
             if source and not continues:
                 trial.points = list(state.trials[source.trial].points)
         end = segment.end * (1 - BUDGET_TOLERANCE) if segment.end < self.settings.max_step < inf else None
@@ -250,11 +233,7 @@ class ObjectiveTrials(TrialOutcomes):
             until = min(active.end or inf, self._find_next_comparison(active))
             # a worker with a queue would start its next trial as soon as this work item ends
             queues = settings.resources is None and settings.per_worker > 1
-            is_limited = not behaviors.leaves_trials_unlimited(settings.behavior)
-            learned = is_limited and (state.longest_s is not None or queues)
-            timeout_s = settings.timeout_s or (
-                max(MIN_TIMEOUT_S, PATIENCE * (state.longest_s or 0.0)) if learned else 0.0
-            )
+            timeout_s = settings.timeout_s
             wait_s = (timeout_s or NO_TIMEOUT_S) if queues else PROGRESS_S
             params |= {"until": until if until < inf else None, "wait_s": wait_s, "timeout_s": timeout_s or None}
             if active.is_pruned:
@@ -271,7 +250,7 @@ class ObjectiveTrials(TrialOutcomes):
                     else:
                         inputs[CHECKPOINT] = saved.ref
                     params["resume"] = [saved.step, saved.metrics, settings.needs_checkpoints]
-                elif (trial := state.trials[number]).score > WORST and behaviors.passes_last_report(settings.behavior):
+                elif (trial := state.trials[number]).score > WORST:
                     params["reported"] = [{**trial.others, settings.metric: self.to_value(trial.score)}, trial.epochs]
                 if isinstance(self.searcher, OptunaStudy):
                     params["study"] = self.searcher.describe(number, state.trials, state.front)
@@ -305,7 +284,7 @@ class ObjectiveTrials(TrialOutcomes):
             retired = (name.removeprefix(RETIRED_GPU) for name in result.metrics if name.startswith(RETIRED_GPU))
             state.retired_gpus[result.worker] = sorted(map(int, retired))
         if failure is not None and failure.cause not in (Cause.USER_ERROR, Cause.UNFIT):
-            if trial.epochs > active.lost_at and behaviors.resets_losses_on_progress(self.settings.behavior):
+            if trial.epochs > active.lost_at:
                 active.losses, active.lost_at = 0, trial.epochs
             active.losses += failure.cause is not Cause.PREEMPTED
             if active.losses < MAX_LOSSES:

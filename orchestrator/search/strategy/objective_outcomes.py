@@ -7,7 +7,6 @@ from math import isfinite, nan
 
 from msgspec import structs
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import Actions, Cause, Failure, Json, Row
 from ripieno.orchestrator.engine.spaces.trial_score import WORST, add_to_front, to_score
@@ -65,13 +64,12 @@ class TrialOutcomes(SteeredSearch):
     def list_best(self, count: int, among: Iterable[int] | None = None) -> list[int]:
         """Return the numbers of the best trials that have ended, best first. Cost: O(trials)."""
         trials = self._state.trials if among is None else {number: self._state.trials[number] for number in among}
-        finished_first = self._is_optuna or not behaviors.ranks_stopped_trials_with_finished(self.settings.behavior)
         if means := self.average_seeds(trials):
             trials = trials | {
                 number: structs.replace(trials[number], score=mean.score) for number, mean in means.items()
             }
         ranking = rank_trials(
-            trials, len(trials) if means else count, self.settings.mode, finished_first=finished_first
+            trials, len(trials) if means else count, self.settings.mode, finished_first=self._is_optuna
         )
         ranking.sort(key=lambda number: number in means and not means[number].is_complete)
         confirmed = [number for number in self.confirmed_scores if number in trials]
@@ -203,7 +201,7 @@ class TrialOutcomes(SteeredSearch):
             state.queued.append(number)
 
     def _mark_interrupted(self, trial: Trial) -> None:
-        if self._state.ended_by and behaviors.explains_interrupted_trials(self.settings.behavior):
+        if self._state.ended_by:
             trial.cause = f"the search was ended by {self._state.ended_by}"
 
     def _end_trial(
@@ -212,7 +210,7 @@ class TrialOutcomes(SteeredSearch):
         """Record the end of a trial and tell the searcher. Raises RunFailed."""
         state, settings, trial = self._state, self.settings, self._state.trials[number]
         state.ended += 1
-        if not trial.epochs and behaviors.charges_stepless_trials(settings.behavior):
+        if not trial.epochs:
             state.steps += 1
         if active.checkpoint and not (active.progressed_s or failure or trial.distributions):  # it had no steps left
             trial.config = active.checkpoint.config

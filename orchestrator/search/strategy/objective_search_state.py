@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import WarningText
 from ripieno.orchestrator.engine.core.messages import ANY, Json, Ref
 from ripieno.orchestrator.engine.spaces.trial_score import Mode, Scores
@@ -34,7 +33,6 @@ class ObjectiveSearchSettings(SearchLimits):
         timeout_s: The time limit of a trial.
         keep: The number of best trials whose last checkpoints are kept.
         needs_checkpoints: Trials continue from each other's checkpoints, so each pauses only at one.
-        behavior: The run's behavior version; see `ripieno._shared.behaviors`.
         multiples: Parameters whose sampled values are rounded, each to multiples of this number.
         target: The search ends once a trial has finished with this value or a better one.
         top, seeds: The number of best configurations that are repeated at the end, and the seeds of each.
@@ -50,7 +48,6 @@ class ObjectiveSearchSettings(SearchLimits):
     timeout_s: float | None = None
     keep: int = 8
     needs_checkpoints: bool = False
-    behavior: int = behaviors.BEHAVIOR
     multiples: Mapping[str, float] = field(default_factory=dict)
     target: float | None = None
     top: int = 0

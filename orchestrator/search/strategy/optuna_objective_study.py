@@ -21,8 +21,6 @@ from ripieno.orchestrator.search.strategy.trial_records import Status, Trial
 
 SAMPLERS = ("random", "sobol", "tpe", "gp", "cma_es", "nsga2")
 
-RELEASED_SAMPLERS = {"random": 0, "tpe": 275, "gp": 75, "nsga2": 275}
-"""The samplers of earlier releases, with the number of newest trials that each gets in their runs."""
 
 NEWEST, NEWEST_FOR_GP = 1000, 275
 """The newest trials that a named sampler gets, beside the best and the running ones."""
@@ -68,7 +66,6 @@ class OptunaStudy:
         sampler: Its name and options.
         objectives: The additional objectives.
         first: The number of the first new trial.
-        sequence: None in a run of an earlier release.
     """
 
     def __init__(
@@ -78,7 +75,7 @@ class OptunaStudy:
         mode: Mode,
         objectives: Mapping[str, Mode],
         first: int,
-        sequence: SequenceSettings | None,
+        sequence: SequenceSettings,
     ) -> None:
         self._scope, self._sampler, self._mode, self._objectives, self._first = scope, sampler, mode, objectives, first
         self._sequence = sequence
@@ -124,8 +121,7 @@ class OptunaStudy:
 
     def failed(self, trial: int) -> None:
         self.state.running.remove(trial)
-        if self._sequence:
-            self.state.history.append(trial)
+        self.state.history.append(trial)
 
     @property
     def epochs(self) -> float:
@@ -142,7 +138,7 @@ class OptunaStudy:
         """Return the parameter `study` of the work item that starts a trial. Its size is bounded."""
         state, newest = self.state, self._count_newest()
         scored = [other for other in state.history if trials[other].status in (Status.DONE, Status.STOPPED)]
-        ended = state.history if self._sequence else scored
+        ended = state.history
         best = nsmallest(
             BEST if newest else 1, scored, key=lambda n: (trials[n].is_infeasible, *get_rank_key(trials[n]))
         )
@@ -160,8 +156,6 @@ class OptunaStudy:
             "distributions": list(distributions),
             "trials": described,
         }
-        if self._sequence is None:
-            return study
         chars = 0
         for row in reversed(described):
             trial = trials[row[0]]
@@ -169,21 +163,19 @@ class OptunaStudy:
             chars += len(trial.optuna) + sum(map(len, attributes.values()))
             if chars <= MAX_HISTORY_CHARS:
                 row += [trial.optuna, attributes]
-        sequence = self._describe_sequence(number, self._sequence)
+        sequence = self._describe_sequence(number)
         return study | {"sequence": sequence} | ({"seed": self._scope.seed % 2**32} if sequence["is_unbroken"] else {})
 
     def _count_newest(self) -> int:
         name = str(self._sampler["name"])
-        if self._sequence is None:
-            return RELEASED_SAMPLERS[name]
         if self._sequence.has_own_sampler:
             return self._first + self._trials
         if name == "random" and not self._sequence.median_pruner:
             return 0
         return NEWEST_FOR_GP if name == "gp" else NEWEST
 
-    def _describe_sequence(self, number: int, sequence: SequenceSettings) -> dict[str, Json]:
-        state = self.state
+    def _describe_sequence(self, number: int) -> dict[str, Json]:
+        state, sequence = self.state, self._sequence
         return {
             "metric": sequence.metric,
             "is_sequential": sequence.is_sequential,

@@ -61,7 +61,6 @@ class CommandTrial(msgspec.Struct, frozen=True):
 
     Attributes:
         variables: They confine it to its cores and GPUs.
-        separates_outputs: Give Hydra the trial's folder.
         sweep: Set if the command is the program of a W&B sweep.
         seed: It replaces the run's.
     """
@@ -71,7 +70,6 @@ class CommandTrial(msgspec.Struct, frozen=True):
     variables: Mapping[str, str]
     ranks: int
     grace_s: float
-    separates_outputs: bool = False
     sweep: wandb_agent.SweepSettings | None = None
     seed: int | None = None
 
@@ -263,9 +261,10 @@ def _prepare_trial(node: CommandSettings, trial: CommandTrial) -> CommandSetting
         trial_files=str(folder / FILES),
         variables={**trial.variables, TRIAL_VARIABLE: str(trial.number), FOLDER_VARIABLE: str(folder)},
     )
-    hooks: dict[str, Any] = {"writes": _describe_guard(settings, trial)}
-    if trial.separates_outputs:
-        hooks["hydra"] = {"folder": format_for_hydra(str(folder))}
+    hooks: dict[str, Any] = {
+        "writes": _describe_guard(settings, trial),
+        "hydra": {"folder": format_for_hydra(str(folder))},
+    }
     if trial.sweep:
         hooks["wandb"] = {"metric": trial.sweep.metric, "mode": wandb_agent.get_mode()}
         settings = _prepare_sweep(settings, trial.sweep, folder)

@@ -23,7 +23,6 @@ import msgspec
 import numpy as np
 from safetensors.numpy import load, save
 
-from ripieno._shared import behaviors
 from ripieno._shared.run_logging.scope import get_run_destination
 from ripieno.cluster.launchers.node_grant import get_grant_channel
 from ripieno.cluster.log_streaming import OUTPUT_ENV
@@ -85,12 +84,11 @@ def build_objective_settings(spec: Spec, started: Started, tracking: Mapping[str
         search.sampler if search.is_optuna and not search.advisor else "",
         search.grace_s,
         search.prefetch,
-        import_seed=spec.seed if behaviors.seeds_objective_import(spec.behavior) else None,
-        separates_outputs=behaviors.separates_trial_outputs(spec.behavior),
+        import_seed=spec.seed,
         sweep=SweepSettings(search.metric, search.wandb.nested) if search.wandb else None,
         variables=describe_connection() | (REFUSE_RAY_TRAIN if get_grant_channel() else {}),
         values_folder=str(locate_values(spec.storage, files)),
-        logs_reports=has_trial_runs and behaviors.logs_reported_curves(spec.behavior),
+        logs_reports=has_trial_runs,
         state=search.state_kind,
         is_sequential=search.is_sequential,
         shared_files=tuple(search.shared_files),
@@ -125,9 +123,7 @@ def _build_command_settings(
         tracking=tracking,
         rank_variables=is_distributed,
         parameters=[parameter.name for _, parameter in walk_parameters(read_space(search.space)[0])],
-        argument_style=search.argument_style
-        if behaviors.formats_command_arguments(spec.behavior) or search.argument_style != "options"
-        else "verbatim",
+        argument_style=search.argument_style,
     )
 
 

@@ -87,7 +87,7 @@ class ObjectiveSettings:
         folder: The working directory, if it exists on the worker's host.
         trials_folder: The parent of the trials' own folders.
         sampler, import_seed: See `FunctionSource`.
-        separates_outputs, sweep: See `CommandTrial`.
+        sweep: See `CommandTrial`.
         variables: Environment variables of a function's process.
         values_folder: The engine's folder for checkpoints; "" if it is of an earlier release, which takes ZIP files.
         logs_reports: MLflow may get the trials' curves.
@@ -109,8 +109,7 @@ class ObjectiveSettings:
     sampler: str
     grace_s: float
     prefetch: int
-    import_seed: int | None = None
-    separates_outputs: bool = False
+    import_seed: int = 0
     sweep: SweepSettings | None = None
     variables: Mapping[str, str] = field(default_factory=dict)
     values_folder: str = ""
@@ -276,7 +275,6 @@ class ObjectiveExecutor:
                 variables,
                 ranks,
                 settings.grace_s,
-                settings.separates_outputs,
                 settings.sweep,
                 params.get("seed"),
             )
@@ -299,7 +297,7 @@ class ObjectiveExecutor:
             message = f"the objective cannot be started: {failed.message}"
             metrics = self._hand_over_state(work, MetricsWithReport(), {})
             raise WorkFailed(_to_failure(Cause.UNFIT, failed._replace(message=message)), metrics) from None
-        trial = Trial(number, f"{settings.trials_folder}/{number}", params.get("seed", settings.import_seed or 0))
+        trial = Trial(number, f"{settings.trials_folder}/{number}", params.get("seed", settings.import_seed))
         process.start(Start(trial, config, copy, params.get("study"), "seed" in params, state_file, guard))
         return _Running(number, process, log, params.get("resume") if copy else None, copy)
 

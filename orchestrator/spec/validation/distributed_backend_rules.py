@@ -9,7 +9,6 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.spaces.search_space import Choice
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.spec.distributed_backend_options import DeepspeedOptions, count_ranks
@@ -130,7 +129,7 @@ def _validate_deepspeed_config(spec: Spec, train: Train, options: DeepspeedOptio
     names_adam = _is_same(_get_nested(options.config, ("optimizer", "type")), "adam")
     if names_adam and train.optimizer.name.lower() in ("adam", "adamw"):
         del implied_values["optimizer", "type"]
-        yield from _validate_adam_mode(spec, train, options.config)
+        yield from _validate_adam_mode(train, options.config)
     for path, (spec_key, expected) in implied_values.items():
         given = _get_nested(options.config, path)
         if given not in (None, AUTO) and not _is_same(given, expected):
@@ -144,7 +143,7 @@ def _validate_deepspeed_config(spec: Spec, train: Train, options: DeepspeedOptio
     for key in sorted(_list_active_keys(options.config) - known):  # DeepSpeed ignores unknown keys
         if matches := get_close_matches(key, known, 1, TYPO_SIMILARITY):
             yield reject((*keys, key), f"is not a DeepSpeed key; did you mean {matches[0]!r}?", TRAINER)
-        elif behaviors.rejects_unsupported_deepspeed_keys(spec.behavior):
+        else:
             why = "is not supported: Ripieno uses DeepSpeed for ZeRO data parallelism only. Remove the key."
             yield reject((*keys, key), why, TRAINER)
     if not _defers_schedule(options.config.get("scheduler"), train):
@@ -171,7 +170,7 @@ def _validate_deepspeed_config(spec: Spec, train: Train, options: DeepspeedOptio
         yield reject((*keys, "zero_optimization", "offload_param"), why, (*TRAINER, "deepspeed", "stage"))
 
 
-def _validate_adam_mode(spec: Spec, train: Train, config: dict[str, JsonValue]) -> Iterator[Violation]:
+def _validate_adam_mode(train: Train, config: dict[str, JsonValue]) -> Iterator[Violation]:
     """Compare the kinds of weight decay. DeepSpeed's Adam is AdamW unless `adam_w_mode` is false."""
     mode, optimizer = _get_nested(config, ("optimizer", "params", "adam_w_mode")), train.optimizer
     is_adamw = optimizer.name.lower() == "adamw"
@@ -179,7 +178,7 @@ def _validate_adam_mode(spec: Spec, train: Train, config: dict[str, JsonValue]) 
     decays = in_groups or optimizer.options.get("weight_decay", is_adamw)
     decoupled = is_adamw or bool(optimizer.options.get("decoupled_weight_decay"))
     differs = mode != AUTO and (mode is None or bool(mode)) != decoupled
-    if behaviors.checks_deepspeed_adam_mode(spec.behavior) and decays and differs:
+    if decays and differs:
         why = (
             f"is Adam with adam_w_mode {str(not decoupled).lower()}, which applies weight decay differently than "
             f"train.optimizer {optimizer.name}. Set optimizer.params.adam_w_mode to {str(decoupled).lower()}, or "

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ripieno._shared import behaviors
 from ripieno._shared.secret_references import PREFIX, REFERENCE
 from ripieno.cluster.secret_names import is_credential
 from ripieno.cluster.text_sanitizing import list_uri_secrets
@@ -15,8 +14,6 @@ from ripieno.orchestrator.spec.validation_errors import Violation, reject
 
 def validate_secrets(spec: Spec) -> Iterator[Violation]:
     """Reject a secret that would be stored in plain text, and a reference that would get no value."""
-    if not behaviors.refers_to_secrets(spec.behavior):
-        return
     for keys, value in iter_strings(spec.model_dump(mode="json", exclude_unset=True, warnings=False)):
         if is_withheld(keys, value):
             continue

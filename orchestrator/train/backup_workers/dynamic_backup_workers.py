@@ -156,7 +156,7 @@ class Dynamic:
         n = evidence.present
         if now.step is None:
             return now.decided(n, "no statistics yet: no optimizer step has completed")
-        if not (now.variances or (evidence.follows_stragglers and now.causes)):
+        if not (now.variances or now.causes):
             return now.decided(n, "no statistics yet on the gradient variance")
         for_epochs = self.aim == "epochs"
         now = _refresh_times(now, evidence, overdue=2.0 if for_epochs else 1.0)
@@ -165,8 +165,7 @@ class Dynamic:
         times = now.times
         if now.causes is None:
             progress = Progress(now.step, fmean(now.variances), now.losses.gap)
-            margin = MARGIN if evidence.tails_s else TOLERANCE  # behavior 1 has no tails, and accepts a 2% slowdown
-            choice = maximize_progress_rate(progress, times, keeps_up=for_epochs, margin=margin)
+            choice = maximize_progress_rate(progress, times, keeps_up=for_epochs)
             decision = Decision(choice.k, _explain_choice(choice, progress, times))
         else:
             decision = _skip_only_where_it_pays(
@@ -201,7 +200,7 @@ def is_skipping_stragglers(memory: Json) -> bool:
 def _refresh_causes(past: _Memory, evidence: Evidence) -> _Memory:
     is_stale = _are_times_stale(past, evidence)
     now = replace(past, causes=find_causes(evidence)) if is_stale else past
-    if evidence.follows_stragglers and now.causes and (is_stale or evidence.present <= EVERY_K_UP_TO):
+    if now.causes and (is_stale or evidence.present <= EVERY_K_UP_TO):
         now = replace(now, stragglers=count_lasting_stragglers(evidence, now.causes, past.stragglers))
     return now
 
@@ -254,7 +253,7 @@ def _are_times_stale(past: _Memory, evidence: Evidence) -> bool:
         return True
     if past.causes is not None and past.causes.batches_vary is None and past.probed == evidence.round - 1:
         return True
-    last_opened_s = past.contention.opened_s  # None in runs of behavior 1, whose decisions must not change
+    last_opened_s = past.contention.opened_s
     return last_opened_s is not None and evidence.opened_s - last_opened_s > OVERRUN * times.at(past.wait_for)
 
 
@@ -405,16 +404,14 @@ class Choice(NamedTuple):
     no_progress: bool
 
 
-def maximize_progress_rate(
-    progress: Progress, times: RoundTimes, *, keeps_up: bool = False, margin: float = TOLERANCE
-) -> Choice:
+def maximize_progress_rate(progress: Progress, times: RoundTimes, *, keeps_up: bool = False) -> Choice:
     """Choose the largest k whose G(k)/T(k) is within 2% of the best, and at most argmax k/T(k).
 
     Near a minimum the expected loss relaxes toward F* + Φ(k) at a rate ∝ η, so reducing noise matters only once Φ(k) is
     comparable to F - F*. If no G(k) is positive, the loss is at its noise floor, and argmax k/T(k) is chosen.
 
     Args:
-        keeps_up: Consider a k < n only if it gives at least `margin` times the results per second of waiting for all.
+        keeps_up: Consider a k < n only if it gives at least MARGIN times the results per second of waiting for all.
 
     Invariant: equal T(k) give n. At constant η, a smaller gap or a larger variance never gives a smaller k. Scaling all
     T, or the loss by a and η by 1/a, changes nothing. `keeps_up` never lowers k.
@@ -425,7 +422,7 @@ def maximize_progress_rate(
         causing waits for stragglers.
     """
     n = times.n
-    min_rate = margin * n / times.at(n) if keeps_up else 0.0
+    min_rate = MARGIN * n / times.at(n) if keeps_up else 0.0
     points = [
         (k, duration_s)
         for k, duration_s in zip(times.ks, times.seconds, strict=True)

@@ -24,7 +24,7 @@ class FixedBatchDeadline:
         opened_s, limit_s, *rounds_s = cast(list[float], evidence.memory or [evidence.opened_s, 0.0])
         if (last_s := evidence.opened_s - opened_s) > 0:
             rounds_s = [*rounds_s, GROWTH * max(rounds_s) if 0 < limit_s < last_s else last_s][-ROUNDS:]
-            if evidence.forgets_first_step and len(rounds_s) == 2 and rounds_s[0] > WARM_UP_RATIO * rounds_s[1]:
+            if len(rounds_s) == 2 and rounds_s[0] > WARM_UP_RATIO * rounds_s[1]:
                 del rounds_s[0]
             limit_s = choose_deadline_s(np.array(rounds_s))
         memory = [evidence.opened_s, limit_s, *rounds_s]

@@ -65,7 +65,7 @@ class Contention:
     rounds_left: int = 0
 
     def check(self, decision: Decision, evidence: Evidence, times: RoundTimes) -> tuple[Decision, Contention]:
-        """Return the decision to act on, and the state for the next call. Runs that measure no tails are left alone.
+        """Return the decision to act on, and the state for the next call. It needs a measured tail.
 
         Until a round has waited for all, the first `times` stand in for one: no worker had been late before them.
         """

@@ -60,8 +60,7 @@ def find_causes(evidence: Evidence) -> Causes | None:
     }
     if not any(times_s.values()):
         return None
-    if evidence.forgets_first_step:
-        times_s = _drop_warm_up(times_s)
+    times_s = _drop_warm_up(times_s)
     typical_s, deviation = _estimate_speeds(times_s, evidence.in_flight_s)
     shares, confirmed, stalls = [], [], set()
     for first, first_s, second, second_s in retries:

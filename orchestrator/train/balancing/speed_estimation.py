@@ -41,7 +41,6 @@ class SpeedEstimate(Struct, frozen=True):
         measure: The position of the measure of cost that `speeds` refer to, and that plans should use.
         history: For each recent step and measure, each rank's speed over the median rank's, or 0 if it is unknown.
             A step is an array of `STORED_TYPE`.
-        follows_jumps: False in a Task's run before behavior 7.
         noise: For each recent step, the upper quartile of the factors by which the ranks differed from the step before.
         jumps: The ranks that are in a jump, each with its number of steps, which is negative if the rank is slower.
         trust: It rises to 1 with the jumps that last, and falls to MIN_TRUST with the brief ones.
@@ -50,15 +49,14 @@ class SpeedEstimate(Struct, frozen=True):
     speeds: tuple[float, ...]
     measure: int = 0
     history: tuple[bytes, ...] = ()
-    follows_jumps: bool = True
     noise: tuple[float, ...] = ()
     jumps: tuple[tuple[int, int], ...] = ()
     trust: int = 0
 
     @classmethod
-    def start(cls, ranks: int, *, follows_jumps: bool = True) -> SpeedEstimate:
+    def start(cls, ranks: int) -> SpeedEstimate:
         """Return the estimate for ranks of which nothing is known."""
-        return cls((1.0,) * ranks, follows_jumps=follows_jumps)
+        return cls((1.0,) * ranks)
 
     @property
     def jump_factor(self) -> float:
@@ -79,12 +77,12 @@ class SpeedEstimate(Struct, frozen=True):
         step = rates / np.maximum(_select_quartiles(rates.T)[1, :, None], sys.float_info.min)
         now = replace(self, history=(*self.history[1 - WINDOW :], step.astype(STORED_TYPE).tobytes()))
         recent = np.frombuffer(b"".join(now.history), STORED_TYPE).reshape(len(now.history), *step.shape)
-        if self.follows_jumps and len(recent) > 1:
+        if len(recent) > 1:
             now = now._observe_noise(*recent[-2:, self.measure])
         if len(recent) < MIN_STEPS:
             return now
         now = now._follow_quartiles(recent)
-        if self.follows_jumps and len(recent) > MIN_STEPS and now.measure == self.measure:
+        if len(recent) > MIN_STEPS and now.measure == self.measure:
             now = now._follow_jumps(recent)
         return now
 

@@ -32,13 +32,12 @@ class BalancedDealer:
     Args:
         members: The workers, in order of rank.
         prefetch: The number of blocks that each worker loads ahead.
-        follows_jumps: See `SpeedEstimate`.
     """
 
-    def __init__(self, members: Sequence[str], prefetch: int, *, follows_jumps: bool) -> None:
+    def __init__(self, members: Sequence[str], prefetch: int) -> None:
         self._members = members
         self._prefetch = prefetch
-        self._estimate = SpeedEstimate.start(len(members), follows_jumps=follows_jumps)
+        self._estimate = SpeedEstimate.start(len(members))
         self._parts: dict[int, list[int]] = {}  # the planned blocks of the open step, by rank
         self._has_costs = True  # until the task has said that it gives none
         self._tables: dict[int, Costs] = {}  # by epoch

@@ -7,11 +7,9 @@ from heapq import heapreplace
 from statistics import median_low
 from typing import NamedTuple
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.messages import Cause, Failure, Result, WorkerAvailability, WorkResult
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.runtime.strategy.batch_assignment import UNBOUNDED, Span, update_lateness
-from ripieno.orchestrator.train.strategy.prefetch_batch_assignment import choose_block
 from ripieno.orchestrator.train.strategy.sync_training_settings import GlobalBatch, SyncTrainingSettings
 from ripieno.orchestrator.train.strategy.training_state import Phase, State
 
@@ -57,7 +55,7 @@ class BlockDealer:
     @property
     def _uses_queues(self) -> bool:
         settings = self._settings
-        return behaviors.deals_blocks_into_queues(settings.behavior) and not (settings.local or settings.shared)
+        return not (settings.local or settings.shared)
 
     # -- one gradient per worker --------------------------------------------------------------------------------------
 
@@ -67,8 +65,6 @@ class BlockDealer:
         candidates: Iterable[str] = idle.free if state.weights_changed else idle.fresh
         if self._settings.local or self._settings.compression:  # workers have state, so their blocks matter
             candidates = sorted(candidates, key=lambda worker: (worker not in state.in_time, worker))
-        if state.reserved:  # so that gradients are summed in the order of their blocks
-            candidates = sorted(candidates, key=lambda worker: state.reserved.get(worker, [UNBOUNDED])[0])
         # so that a failed block goes to a healthy worker
         trusted_first = sorted(candidates, key=state.suspects.__contains__)
         state.weights_changed = False
@@ -109,9 +105,6 @@ class BlockDealer:
         settings = self._settings
         if self._uses_queues:
             return state.blocks.take_queued(state.next_id, worker)
-        if settings.prefetch and settings.local is None and settings.shared is None:
-            block = choose_block(state.blocks, state.reserved, worker, settings.prefetch, settings.workers, self._end)
-            return state.blocks.take_block(state.next_id, block)
         return state.blocks.take(state.next_id, settings.local.steps if settings.local else 1, below=self._end)
 
     # -- a global batch -----------------------------------------------------------------------------------------------
@@ -180,7 +173,7 @@ class BlockDealer:
         failure = result.failure
         if failure is None or failure.cause in BLAMELESS_CAUSES:
             return
-        if failure.cause is Cause.UNFIT and behaviors.spares_blocks_of_adapted_workers(self._settings.behavior):
+        if failure.cause is Cause.UNFIT:
             state.suspects[result.worker] = None
             return
         if failure.cause in LOST:

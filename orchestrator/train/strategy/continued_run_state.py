@@ -127,10 +127,7 @@ def _export_plateau(
 def restore_state(
     state: State, settings: SyncTrainingSettings, scalars: Mapping[str, float], values: Mapping[str, Ref]
 ) -> None:
-    """Restore the state as it was after the earlier run's last step, before any evaluation that was then due.
-
-    Runs of behavior 1 were given only the numbers "epoch" and "step".
-    """
+    """Restore the state as it was after the earlier run's last step, before any evaluation that was then due."""
     state.step = int(scalars["step"])
     state.batches.worth = scalars.get("worth", float(state.step))
     if scalars.get("per_epoch") == state.blocks.per_epoch:

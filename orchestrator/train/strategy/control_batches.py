@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import (
     RESIDENT,
@@ -51,15 +50,13 @@ class ControlBatches:
 
     @property
     def membership(self) -> Membership:
-        grows_probes = behaviors.grows_link_probes(self._progress.settings.behavior)
-        return Membership(self.exchange, self.collective.min_workers, self._refuse, grows_probes=grows_probes)
+        return Membership(self.exchange, self.collective.min_workers, self._refuse)
 
     @property
     def steps_in_place(self) -> bool:
         """The only gang overwrites its optimizer's state, which saves a copy, since its steps are never late."""
         settings = self._progress.settings
-        is_single_gang = bool(settings.trainer and settings.local and settings.workers == 1)
-        return is_single_gang and behaviors.steps_single_gang_in_place(settings.behavior)
+        return bool(settings.trainer and settings.local and settings.workers == 1)
 
     @property
     def _version(self) -> int:
@@ -78,7 +75,7 @@ class ControlBatches:
         timeout_s = max(MIN_TIMEOUT_S, TIMEOUT_FACTOR * exchange.longest_s)
         if not exchange.exchange_s or kind not in BLOCKING:
             timeout_s = max(timeout_s, FIRST_TIMEOUT_S if kind != "connect" else FIRST_TIMEOUT_S / 10)
-        if kind == "connect" and behaviors.extends_connect_timeouts(self._progress.settings.behavior):
+        if kind == "connect":
             connect_s = CONNECT_FACTOR * exchange.members.connect_s or FIRST_CONNECT_S
             timeout_s = max(timeout_s, connect_s) * 2**exchange.failures
         params = {**params, "version": self._version, "timeout_s": timeout_s}

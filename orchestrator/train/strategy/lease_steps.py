@@ -14,7 +14,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ripieno._shared import behaviors
 from ripieno._shared.ballots import Ballot, Counted, Rule, Votes
 from ripieno._shared.pass_sizes import read_pass_sizes
 from ripieno._shared.warning_kinds import Warn
@@ -102,8 +101,7 @@ class LeaseSteps:
         self._busy = set(terms.busy)
         self._driver = history.driver = history.driver or _make_driver(terms)
         if terms.collective.balances and history.balancer is None:
-            follows_jumps = behaviors.follows_speed_jumps(terms.settings.behavior)
-            history.balancer = BalancedDealer(terms.members, terms.settings.prefetch, follows_jumps=follows_jumps)
+            history.balancer = BalancedDealer(terms.members, terms.settings.prefetch)
         self._driver.times = terms.state.exchange
         gradients = max(len(terms.members), terms.settings.workers if terms.settings.shared else 0)
         self._reporter = StepReporter(self.report, started_s, gradients)
@@ -207,7 +205,7 @@ class LeaseSteps:
         """Return the rule of the open step. It may take a vote, and it does not change the report."""
         rule = self._ask_driver(votes)
         balancer = self._history.balancer
-        if balancer is None or not behaviors.takes_over_early(self.terms.settings.behavior):
+        if balancer is None:
             return rule
         return self._driver.watch_parts(rule, partial(balancer.read_parts, per_epoch=self.state.blocks.per_epoch))
 
@@ -396,6 +394,4 @@ def _make_driver(terms: Terms) -> StepDriver:
         waits_for_retries=terms.settings.waits_for_retries,
         skips_stalled=collective.skips_stalled,
         is_batch_fixed=terms.settings.shared is not None,
-        forgets_first_step=behaviors.forgets_first_step_time(terms.settings.behavior),
-        follows_stragglers=behaviors.follows_moving_stragglers(terms.settings.behavior),
     )

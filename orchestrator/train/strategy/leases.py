@@ -11,7 +11,6 @@ from statistics import median_low
 
 from msgspec.structs import replace
 
-from ripieno._shared import behaviors
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import (
     AUDIT,
@@ -84,7 +83,7 @@ class Leases:
     def take_join(self, completed: WorkResult) -> None:
         """Note whether the workers accept leases, if this is a worker's answer to an invitation."""
         work, result, _ = completed
-        if work.kind == JOIN and result.failure is None and behaviors.grants_leases(self._progress.settings.behavior):
+        if work.kind == JOIN and result.failure is None:
             is_known = self._collective.quorum in BUILT_IN_QUORUMS
             self._control.exchange.lease.supported = LEASE in result.metrics and is_known
 

@@ -12,7 +12,6 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from ripieno._shared import behaviors
 from ripieno._shared.pass_sizes import PASS_SIZES
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import (
@@ -97,7 +96,7 @@ class LoggedSteps:
             return None
         works: list[Work] = []
         by_owner = self._progress.settings.shared is None
-        is_pinned = step.params is not None and behaviors.pins_repeated_passes(self._progress.settings.behavior)
+        is_pinned = step.params is not None
         for contribution, worker, inner in step_replay_log.assign(exchange, missing, by_owner=by_owner):
             params = {PASS_SIZES: {}, **contribution.params} if is_pinned else contribution.params
             request = WorkRequest(contribution.kind, {}, params, Place(worker), Counts.ASIDE)
@@ -230,5 +229,4 @@ class LoggedSteps:
             tail_s=exchange.now_s - exchange.quorum_met_s,
             forward_s=sum(contribution.computed_s for contribution in step.contributions) / len(step.contributions),
             backward_s=exchange.backward_s,
-            decays=behaviors.decays_timeouts(self._progress.settings.behavior),
         )

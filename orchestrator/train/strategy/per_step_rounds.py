@@ -1,8 +1,7 @@
 """Rounds of an all-reduce in which the engine requests every gradient, and applies the quorum itself.
 
-They serve local SGD, a supernet search, a plug-in quorum, pools that compute in the engine's process, and runs from
-before `behaviors.grants_leases`. The counted gradients stay on their workers and become an uncommitted step of the log,
-which `LoggedSteps` then takes.
+They serve local SGD, a supernet search, a plug-in quorum, and pools that compute in the engine's process. The counted
+gradients stay on their workers and become an uncommitted step of the log, which `LoggedSteps` then takes.
 """
 
 from __future__ import annotations

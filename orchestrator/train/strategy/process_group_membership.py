@@ -50,13 +50,9 @@ class Membership:
         min_workers: No slow host is excluded if fewer members would be left.
         refuse: Called with a problem and its fix. Returns False once training has begun; the faulty worker is then
             excluded instead.
-        grows_probes: See `behaviors.grows_link_probes`.
     """
 
-    def __init__(
-        self, exchange: Exchange, min_workers: int, refuse: Callable[[str, str], bool], *, grows_probes: bool = True
-    ) -> None:
-        self._grows_probes = grows_probes
+    def __init__(self, exchange: Exchange, min_workers: int, refuse: Callable[[str, str], bool]) -> None:
         self._exchange = exchange
         self._members = exchange.members
         self._min_workers = min_workers
@@ -306,7 +302,7 @@ class Membership:
         ring = list(ranks.values())
         return {
             worker: {"from": ring[index - 1][0], "to": ring[(index + 1) % len(ring)][0], "bytes": self._probe_bytes}
-            | ({"receives_first": index % 2 == 0} if self._grows_probes else {})
+            | {"receives_first": index % 2 == 0}
             for index, (_, worker) in enumerate(ring)
         }
 
@@ -335,7 +331,7 @@ class Membership:
         extra_s = min(slow_s, exchange.reduce_s[-1]) - traffic / fast
         costly = by_host[host] < fast / 2 and extra_s > exchange.round_s * len(on_host) / len(members.hosts)
         needed = len(members.hosts) - len(on_host) < self._min_workers or set(self.list_holders()) <= set(on_host)
-        if costly and self._grows_probes:
+        if costly:
             slowest = min(rates.values())
             if self._probe_bytes < PROBE_S[1] * slowest:
                 members.probe_bytes = int(max(2 * self._probe_bytes, PROBE_S[0] * slowest))

@@ -81,7 +81,6 @@ class StepDriver:
         waits_for_retries: A step waits for a batch whose gradient was dropped before.
         skips_stalled: A step goes on without a counted gradient whose backward pass stalls.
         is_batch_fixed: Other members compute the gradients that miss the rule, so a step counts them all.
-        forgets_first_step, follows_stragglers: See `Evidence`.
 
     Attributes:
         note: Must go into this member's ballots. `decide` and `record` change it.
@@ -98,8 +97,6 @@ class StepDriver:
         waits_for_retries: bool,
         skips_stalled: bool,
         is_batch_fixed: bool = False,
-        forgets_first_step: bool = True,
-        follows_stragglers: bool = True,
     ) -> None:
         self.quorum = quorum
         self.note = Note()
@@ -115,8 +112,6 @@ class StepDriver:
         self._keeps_decisions = self._predicts_arrivals and waits_for_retries
         # The quorum's evidence.
         self._history = History({worker: deque(maxlen=ROUND_TRIPS) for worker in members})
-        self._history.forgets_first_step = forgets_first_step
-        self._history.follows_stragglers = follows_stragglers
         self._history.retries = [] if waits_for_retries else None
         self._tails_s: deque[float] = deque(maxlen=TAILS)
         self._memory: Json = None
@@ -147,7 +142,7 @@ class StepDriver:
             return None
         if step >= validity.until or active != validity.active or self._waited_for < validity.wait_for:
             return None
-        if self._history.follows_stragglers and self._has_overrun(ballots[0]):
+        if self._has_overrun(ballots[0]):
             return None
         return self._adopt(step, active, self._kept)
 
@@ -213,8 +208,6 @@ class StepDriver:
             seed=self._seed,
             tails_s=list(self._tails_s),
             retries=self._history.retries,
-            forgets_first_step=self._history.forgets_first_step,
-            follows_stragglers=self._history.follows_stragglers,
         )
         decision = self.quorum.decide(evidence)
         if not 1 <= decision.wait_for <= active:

@@ -28,7 +28,7 @@ class StepTimes(Struct):
     slowest_backward_s: float = 0.0  # decaying maximum of the time that a gradient needed after it was counted
 
     def record_step(
-        self, round_s: float, tail_s: float, forward_s: float, backward_s: Sequence[float], *, decays: bool = True
+        self, round_s: float, tail_s: float, forward_s: float, backward_s: Sequence[float]
     ) -> dict[str, float]:
         """Record the times of a step.
 
@@ -37,16 +37,14 @@ class StepTimes(Struct):
             tail_s: The part after the quorum.
             forward_s: The mean time of a gradient until it was counted.
             backward_s: The remaining time of each gradient that was counted at the start of its backward pass.
-            decays: See `behaviors.decays_timeouts`.
 
         Returns:
             The quorum's signals about the overlap; none without `backward_s`.
         """
         self.round_s = round_s
         slowest_s = max(backward_s, default=0.0)
-        if decays:
-            self.slowest_backward_s = max(slowest_s, DECAY * self.slowest_backward_s)
-            self.longest_s *= DECAY
+        self.slowest_backward_s = max(slowest_s, DECAY * self.slowest_backward_s)
+        self.longest_s *= DECAY
         straggled = tail_s < 2 * slowest_s  # else the network, not a straggler's backward pass, decided the time
         self.exchange_s = max(tail_s - (slowest_s - median_low(backward_s) if straggled else 0.0), 1e-6)
         if not backward_s:

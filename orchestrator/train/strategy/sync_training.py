@@ -13,7 +13,6 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
 from ripieno.orchestrator.engine.core.messages import (
     CONTROL,
@@ -223,8 +222,7 @@ class SyncTraining(Strategy):
 
     @property
     def excluded_until_s(self) -> Mapping[str, float]:
-        is_discounted = behaviors.discounts_excluded_workers(self.settings.behavior)
-        return self.state.exchange.members.excluded if is_discounted else {}
+        return self.state.exchange.members.excluded
 
     @property
     def signals(self) -> Mapping[str, float]:

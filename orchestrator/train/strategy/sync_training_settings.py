@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from math import ceil
 from typing import Any, Literal, TypeAlias
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.messages import Json, Late
 from ripieno.orchestrator.engine.core.retry_policy import FIRST_TIMEOUT_FACTOR, MIN_TIMEOUT_S, TIMEOUT_FACTOR
 from ripieno.orchestrator.engine.spaces.trial_score import Mode
@@ -158,8 +157,6 @@ class SyncTrainingSettings:
         statistics_every: Steps between the costly statistics; see `are_statistics_due` and `is_rate_due`.
         needs_variance: The quorum reads the gradients' variance, even after a step that counts only one.
         rough_norms: The norms of single gradients may be less precise, because they do not affect a step's size.
-        seed_by_block: Seed each gradient's RNGs by its block of data instead of its work id.
-        send_progress: Add the training's progress to steps, for hooks.
         prefetch: Number of blocks that each worker loads ahead.
         backward: The other `TrainOptions`, which only the workers read.
         late: Treatment of late gradients.
@@ -174,7 +171,6 @@ class SyncTrainingSettings:
         on_workers: Workers initialize and validate the model instead of the aggregator, which has no GPU.
         single_worker: The only worker initializes the model, since it may train without the aggregator.
         max_steps: The step after which training ends, unless `epochs` ends it before.
-        behavior: The run's behavior version; see `ripieno._shared.behaviors`.
         waits_for_retries: A step waits for a batch whose gradient was discarded before.
     """
 
@@ -190,8 +186,6 @@ class SyncTrainingSettings:
     statistics_every: int = 1
     needs_variance: bool = True
     rough_norms: bool = False
-    seed_by_block: bool = False
-    send_progress: bool = False
     prefetch: int = 0
     backward: Mapping[str, Json] = field(default_factory=dict)
     late: Late = Late.DROP
@@ -211,7 +205,6 @@ class SyncTrainingSettings:
     on_workers: bool = False
     single_worker: bool = False
     max_steps: int | None = None
-    behavior: int = behaviors.FIRST_BEHAVIOR
     waits_for_retries: bool = False
 
     @property

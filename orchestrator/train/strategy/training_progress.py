@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from math import inf, sqrt
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.messages import NONE, Json, Ref, Row, Work, WorkResult
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.runtime.strategy.batch_assignment import Blocks, count_blocks_per_epoch
@@ -61,8 +60,7 @@ class Progress:
         request = worker_requests.request_gradient(self.settings, self.state, worker, blocks)
         if self.extend_gradient is None:
             return request
-        seed = blocks[0].first if behaviors.seeds_subnets_by_block(self.settings.behavior) else self.state.next_id
-        return request._replace(params={**request.params, **self.extend_gradient(seed)})
+        return request._replace(params={**request.params, **self.extend_gradient(blocks[0].first)})
 
     def request_uncounted_work(self) -> list[Work]:
         """Return the work that no quorum counts: that of the phase, and the parts of evaluations."""
@@ -135,8 +133,6 @@ class Progress:
         if self.settings.overlap:  # the workers are already computing the next round
             return
         state.phase_requested = False
-        for worker in state.requested.keys() & state.reserved.keys():
-            del state.reserved[worker][0]
         state.requested.clear()
         state.weights_changed = True
 
@@ -195,11 +191,11 @@ class Progress:
         sum_norm2 = sum(gradient.norm2 for gradient in state.gradients)
         by_steps = (settings.max_steps or inf) * settings.blocks_per_step <= state.last_block(settings.epochs)
         share = 1.0
-        if behaviors.schedules_by_planned_steps(settings.behavior) and not by_steps:
+        if not by_steps:
             share = sum(gradient.steps for gradient in state.gradients) / settings.blocks_per_step
         gain = state.batches.record_step(settings.shared, len(state.gradients), sum_norm2, mean_norm2, share)
         is_elastic = settings.shared is not None and settings.shared.elastic
-        if behaviors.counts_steps_by_batch_size(settings.behavior) and settings.local is None and not is_elastic:
+        if settings.local is None and not is_elastic:
             state.batches.count_step(len(state.gradients))
         return gain
 

@@ -145,7 +145,6 @@ class State(
     checkpointed: int = 0  # checkpoints so far
     stopping: bool = False  # the run was asked to end early
     exchange: Exchange = field(default_factory=Exchange)
-    reserved: dict[str, list[int]] = {}  # worker -> the blocks that it loads ahead, in runs of behavior 2
     lateness: dict[str, float] = {}  # worker -> moving average of the share of its gradients that were discarded
 
     @property

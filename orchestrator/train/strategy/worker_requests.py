@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from math import inf
 from typing import cast
 
-from ripieno._shared import behaviors
 from ripieno._shared.ballots import OVERLAP_BYTES
 from ripieno.orchestrator.engine.core.messages import (
     AGGREGATOR,
@@ -84,11 +83,10 @@ def request_gradient(settings: SyncTrainingSettings, state: State, worker: str, 
     kind = "gradient"
     if settings.local is None:
         ((params["epoch"], params["block"], _),) = parts
-        if settings.seed_by_block or settings.shared is not None:  # work ids vary with timing and `continues`
-            params["chance"] = blocks[0].first
+        params["chance"] = blocks[0].first  # work ids vary with timing and `continues`
         if settings.rough_norms:
             params["rough_norm"] = True
-        if upcoming := state.blocks.queues.get(worker) or state.reserved.get(worker, [])[1:]:
+        if upcoming := state.blocks.queues.get(worker):
             params["upcoming"] = [divmod(block, state.blocks.per_epoch) for block in upcoming]
     else:
         kind = "local_steps"
@@ -165,7 +163,7 @@ def request_aggregate(settings: SyncTrainingSettings, state: State, lawa: bool) 
     }
     if is_rate_due(state, settings):
         params["measure_rate"] = True
-    if settings.rough_norms and behaviors.allows_rough_mean_norm(settings.behavior):
+    if settings.rough_norms:
         params["rough_norm"] = True
     if any(gradient.weight != gradient.samples for gradient in state.gradients):
         params["weights"] = [gradient.weight for gradient in state.gradients]
@@ -221,8 +219,6 @@ def _build_optimizer_params(settings: SyncTrainingSettings, state: State) -> Map
 
 def _build_progress_params(settings: SyncTrainingSettings, state: State, steps_ahead: int = 0) -> Mapping[str, Json]:
     """Return the fraction of the training that is done after the used blocks and `steps_ahead` more."""
-    if not settings.send_progress:
-        return {}
     by_data = (state.blocks.used + steps_ahead) / max(1, state.last_block(settings.epochs))
     return {"progress": min(1.0, max(by_data, (state.step + 1) / (settings.max_steps or inf)))}
 
@@ -241,8 +237,7 @@ def _build_schedule_params(settings: SyncTrainingSettings, state: State) -> Mapp
     # the previous round is still being exchanged
     exchanged = settings.local is not None and state.phase in (Phase.SENDING, Phase.AGGREGATE)
     blocks, at_once = state.last_block(settings.epochs), settings.blocks_per_step
-    by_planned_steps = behaviors.schedules_by_planned_steps(settings.behavior)
-    done = state.batches.worth + exchanged + ROUNDING * by_planned_steps
+    done = state.batches.worth + exchanged + ROUNDING
     if settings.max_steps is not None:  # whichever limit is nearer drives the schedule
         planned = min(blocks, settings.max_steps * at_once)
         before = max(before * planned / blocks, (state.step + exchanged) * planned / settings.max_steps)
@@ -252,6 +247,6 @@ def _build_schedule_params(settings: SyncTrainingSettings, state: State) -> Mapp
     if has_percentages(schedule):
         count = int(before * steps / blocks) if rate.per == "round" else count
         schedule = resolve_percentages(schedule, steps)
-    if by_planned_steps and not settings.continues:  # the last steps are filled with blocks beyond the plan
+    if not settings.continues:  # the last steps are filled with blocks beyond the plan
         count = min(count, steps - 1)
     return {"scheduled": {"schedule": schedule, "count": count}}

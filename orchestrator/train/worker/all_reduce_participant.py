@@ -68,7 +68,6 @@ from ripieno.trainers.gradient_exchange.rendezvous import (
     find_unreachable,
     open_stores,
 )
-from ripieno.trainers.hooks.task_hooks import has_hook
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.all_reduce_replica import Replica, StepParams, export
 from ripieno.trainers.operations.batch_gradient import GradientParams
@@ -128,7 +127,7 @@ class Member:
         self._may_overlap = True
         self._sharing: FlatModel | None = None  # the model whose parameters are views of the replica
         self._using_model = RLock()  # guards the model and the global RNGs; with a step hook, both threads use them
-        self._has_hook = has_hook(context.task, "after_step")
+        self._has_hook = context.task._defines_hook("after_step")
         self._stream: Any = None  # accelerator stream for control work, if there are peers
         self._stepped: Any = None  # an event on that stream, after the latest step's kernels
         self._group, self._generation, self._mailbox = Group(context.device), 0, Mailbox()

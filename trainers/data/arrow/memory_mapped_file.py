@@ -61,8 +61,7 @@ def map_data_file(file: DataFile, cache: Path, strings: Collection[str] = ()) ->
         return opened
     recipe = repr((file.partition, sorted(strings), file.encoding))
     if isinstance(strings, Verbatim):
-        recipe += f" {type(strings).__name__.lower()}"
-        recipe += " with leading spaces" if strings.leading_spaces else ""
+        recipe += f" {type(strings).__name__.lower()} with leading spaces"
     return map_converted(file.path, cache, recipe, lambda: read_batches(file, strings))
 
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import msgspec
 
-from ripieno._shared import behaviors
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.evaluate import collect_metrics
 from ripieno.trainers.operations.federate.client_state import OWN, enter_client
@@ -45,8 +44,7 @@ def with_personal_parameters(kind: Kind) -> Kind:
         model, weights = context.model(request.model), inputs["weights"]
         layout, patterns = model.layout, request.personal
         spans = find_personal_spans(layout, patterns)
-        keeps_buffers = behaviors.keeps_personal_buffers(context.task._compute.behavior)
-        buffers = find_personal_buffers(layout, patterns) if keeps_buffers else []
+        buffers = find_personal_buffers(layout, patterns)
 
         def select(value: Tensors) -> Tensors:
             parameters = {PARAMETERS: gather_spans(value[PARAMETERS], spans)} if spans else {}

@@ -8,7 +8,6 @@ from typing import Any
 
 import msgspec
 
-from ripieno._shared import behaviors
 from ripieno.trainers.aggregation import AggregationResult, Cohort, Rule, Update, make_rule
 from ripieno.trainers.aggregation.dp_fedavg import Privacy, compute_private_mean
 from ripieno.trainers.aggregation.proxy_distribution_shift import is_shifted
@@ -47,7 +46,7 @@ class UpdateInfo(msgspec.Struct, frozen=True):
 
 
 class ProxySet(msgspec.Struct, frozen=True):
-    """The arguments of `Context.draw_proxy`. The defaults are those of behavior versions 1 and 2."""
+    """The arguments of `Context.draw_proxy`."""
 
     split: Split
     samples: int
@@ -123,7 +122,7 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
             if rule.uses_proxy and not proxy.balanced:
                 lacking = {f"proxy_lacks.{label}": 1.0 for label in proxy.drawn.missing[:20]}
                 combined = combined._replace(metrics={**combined.metrics, **lacking})
-            is_tested = request.round == 1 and proxy.simulated and behaviors.detects_shifted_proxy(proxy.behavior)
+            is_tested = request.round == 1 and proxy.simulated
             if rule.uses_proxy and is_tested and is_shifted(proxy, weights):
                 combined = combined._replace(metrics={**combined.metrics, "proxy_shifted": 1.0})
     if updates and (request.optimizer is not None or has_step_hooks(context.task)):

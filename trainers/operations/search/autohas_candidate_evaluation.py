@@ -110,12 +110,11 @@ def _make_initial_weights(request: CandidateParams, inputs: Mapping[str, Tensors
     model, weights = seeded.model(request.model), seeded.make_first_weights(request.model)
     seeded.require_keepable(request.model, weights)
     if "shared" in inputs:
-        behavior = seeded.task._compute.behavior
         return {
             **weights,
             PARAMETERS: extract_subnet(
-                grow_supernet(get_group_weights(inputs["shared"], request.group), model, behavior),
-                SubnetMapping.from_model(model, behavior),
+                grow_supernet(get_group_weights(inputs["shared"], request.group), model),
+                SubnetMapping.from_model(model),
             ),
         }
     return initialize_weights(request.model, weights, Split.TRAIN, seeded)

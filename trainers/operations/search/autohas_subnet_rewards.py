@@ -8,7 +8,6 @@ from typing import Any
 
 import msgspec
 
-from ripieno._shared import behaviors
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.models.supernet_module import Supernet
 from ripieno.trainers.operations.evaluate import collect_metrics, compute_validation_metrics
@@ -85,7 +84,6 @@ def _score(supernet: Supernet, arguments: dict[str, Any], scoring: Scoring, cont
     costs = supernet.known_costs.get(key, {})
     if scoring.costs and not costs:
         costs = measure_costs(scoring.costs, model.module, context)
-        is_constant = LATENCY not in costs and behaviors.counts_subnet_flops_once(context.task._compute.behavior)
-        if is_constant and len(supernet.known_costs) < MAX_KNOWN_COSTS:
+        if LATENCY not in costs and len(supernet.known_costs) < MAX_KNOWN_COSTS:
             supernet.known_costs[key] = costs
     return {**compute_validation_metrics(collected, context, scoring.metric), **costs}

@@ -64,13 +64,12 @@ def train_shared_weights(inputs: Mapping[str, Tensors], params: Mapping[str, Jso
     shared = inputs["shared"] if "shared" in inputs else _initialize_shared(request, context)
     sequence = BatchSequence(request.epoch, request.block, request.batch_size, request.steps, request.drop_last)
     parts: dict[str, list[tuple[SubnetMapping, Tensor]]] = {}
-    behavior = context.task._compute.behavior
     losses, steps = [], 0
     for arguments, group in zip(request.models, request.groups or [""] * len(request.models), strict=True):
         model = context.new_model(arguments)
-        grown = grow_supernet(get_group_weights(shared, group), model, behavior)
+        grown = grow_supernet(get_group_weights(shared, group), model)
         shared = replace_group_weights(shared, group, grown)
-        outline = SubnetMapping.from_model(model, behavior)
+        outline = SubnetMapping.from_model(model)
         model.load({**model.weights(), PARAMETERS: extract_subnet(grown, outline)})
         with context.randomness():
             own = sequence.train(TrainingStep(model, request, context, model.optimizer(request.optimizer)))
@@ -93,5 +92,5 @@ def _initialize_shared(request: SharedWeightsParams, context: Context) -> Tensor
     """Initialize the shared weights from the largest architecture down. Among equal sizes the last one wins."""
     seeded, shared = context.with_seed(derive_seed(context.seed, "shared", request.draw)), dict[str, Tensor]()
     for arguments in sorted(request.first_models, key=lambda kwargs: seeded.new_model(kwargs).layout.size)[::-1]:
-        shared = dict(grow_supernet(shared, seeded.new_model(arguments), context.task._compute.behavior))
+        shared = dict(grow_supernet(shared, seeded.new_model(arguments)))
     return shared

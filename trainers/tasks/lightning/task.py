@@ -27,7 +27,6 @@ from torch.utils.data import (
     default_collate,
 )
 
-from ripieno._shared import behaviors
 from ripieno._shared.secret_references import resolve_references, restore_references
 from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.rng_seeding import seed_shared_rngs
@@ -90,7 +89,7 @@ class LightningTask(Task):
         self._require_supported(module)
         vars(module)["_ripieno_arguments"] = restore_references(arguments)
         if any(overrides(module, name) for name in ("prepare_data", "setup", "configure_model")):
-            with seed_shared_rngs(torch.initial_seed(), torch.device("cpu")):  # a stored run without a data seed
+            with seed_shared_rngs(torch.initial_seed(), torch.device("cpu")):  # for a task without a data seed
                 _ = self._datamodule
             with self._attach(module, Split.TRAIN):
                 module.prepare_data()
@@ -269,8 +268,7 @@ class LightningTask(Task):
 
     @property
     def _keeps_order(self) -> bool:
-        is_sequential = type(self._get_training_sampler()) in (SequentialSampler, list, tuple, range)
-        return is_sequential and behaviors.follows_lightning_settings(self._compute.behavior)
+        return type(self._get_training_sampler()) in (SequentialSampler, list, tuple, range)
 
     def _configure_optimizers(self, model: nn.Module, length: Length) -> Configured | None:
         if not self._has_hook(model, "configure_optimizers"):

@@ -9,7 +9,6 @@ from msgspec import Struct
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
 from ripieno.orchestrator.engine.core.messages import (
     CHECKPOINT,
-    FLOWER_ROUND,
     NO_TIMEOUT_S,
     NONE,
     Failure,
@@ -18,9 +17,6 @@ from ripieno.orchestrator.engine.core.messages import (
     Ref,
     Result,
     Row,
-    Work,
-    WorkerAvailability,
-    WorkResult,
 )
 from ripieno.orchestrator.errors import RunFailed
 
@@ -52,29 +48,13 @@ class ProjectState(Struct):
 
 
 class ProjectRounds(Strategy):
-    """Requests the server's next report until it has finished. `settings` are those of `ProjectSettings`.
-
-    One worker computes each round. Only runs of earlier releases do that; `MessageRouting` extends this for new ones.
-    """
+    """Records the server's reports. `MessageRouting` requests them. `settings` are those of `ProjectSettings`."""
 
     state: ProjectState
 
     def __init__(self, settings: Mapping[str, Json], timeout_s: float | None) -> None:
         self._settings = settings
         self._timeout_s = timeout_s or NO_TIMEOUT_S
-        self.state = ProjectState()
-
-    def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
-        state = self.state
-        if state.is_requested or state.is_finished:
-            return ()
-        state.is_requested = True
-        inputs = {"weights": state.weights} if state.weights else {}
-        params: dict[str, Json] = {"settings": self._settings, "reports": state.reports}
-        return [Work(state.reports, state.reports, FLOWER_ROUND, inputs, params, timeout_s=self._timeout_s)]
-
-    def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
-        return [row for completed in results for row in self._record(completed.result)]
 
     def _fail(self, failure: Failure) -> RunFailed:
         when = f"after round {self.state.round}" if self.state.round else "before the end of its first round"
@@ -97,10 +77,6 @@ class ProjectRounds(Strategy):
         reported = {name: value for name, value in metrics.items() if name.startswith((SERVER, CLIENTS, TRAIN))}
         state.metrics |= reported
         return [Row(state.round, metrics)] if reported or not state.is_finished else []
-
-    @property
-    def finished(self) -> bool:
-        return self.state.is_finished
 
     @property
     def model(self) -> Model | None:

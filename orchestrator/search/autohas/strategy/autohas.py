@@ -77,10 +77,8 @@ class AutohasSettings:
         share_steps: Steps on the shared weights per sampled architecture, >= 1.
         group_by: Names of decisions. Only architectures that agree on them share weights.
         warm_up: Initial rounds that only train the shared weights, >= 0.
-        keeps_warm_up: Do not reset "young" weights before the first update. False before behavior 3.
         confident: Stop once the most likely configuration's probability exceeds this.
         late: Use results that missed the quorum in the next update.
-        widen: If an update's validation samples do not yield the metric, double their number and repeat the update.
         on_workers: Workers train the shared weights instead of the aggregator, which has no GPU.
     """
 
@@ -97,11 +95,9 @@ class AutohasSettings:
     share_steps: int = 1
     group_by: tuple[str, ...] = ()
     warm_up: int = 0
-    keeps_warm_up: bool = True
     confident: float = 0.9
     late: bool = True
     costs: ModelCosts = field(default_factory=ModelCosts)
-    widen: bool = True
     on_workers: bool = False
 
     @property
@@ -349,8 +345,7 @@ class Autohas(PolicySearch):
         """Start a round: train the shared weights during warm-up, else try candidates once the weights exist."""
         state, settings = self._state, self.settings
         state.sampled, state.attempts = [], 0
-        may_reset = state.updates > 0 or not settings.keeps_warm_up
-        if settings.weights == "young" and may_reset and state.updates % settings.renew == 0:
+        if settings.weights == "young" and state.updates > 0 and state.updates % settings.renew == 0:
             state.shared = NONE
         if settings.weights == "fresh":
             self._enter(Phase.CANDIDATES)
@@ -388,7 +383,7 @@ class Autohas(PolicySearch):
         state.cost_steps += samples / self.settings.final.plan.training.batch_size
         missing = not metrics["diverged"] and self.settings.final.plan.read_metric(metrics) is None
         partial = params["count"] != state.samples["validation"]
-        unscored = self.settings.widen and partial and (missing or "undefined" in metrics)
+        unscored = partial and (missing or "undefined" in metrics)
         reward = None if unscored else self._compute_reward(metrics)
         if reward is not None:
             self.settings.costs.remember(state.feasible, running.cell, metrics, self.policy, self.settings.final.top)
@@ -475,7 +470,7 @@ class Autohas(PolicySearch):
         finalists = settings.costs.list_finalists(state.feasible, self.policy, settings.final.top)
         cells = finalists if settings.weights == "kept" else add_conservative_candidate(settings.decisions, finalists)
         configs = recall(POLICY, lambda: [build_config(settings.decisions, cell) for cell in cells])
-        check = self._make_chance_check(cells[0]) if settings.final.checks_chance else None
+        check = self._make_chance_check(cells[0])
         state.shared, state.late, state.phase = NONE, [], Phase.FINAL
         state.final_selection = FinalSelection.start(configs, state.samples, settings.final, state.now_s)
         state.final_selection.chance_check = check

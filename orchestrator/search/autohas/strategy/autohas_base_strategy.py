@@ -56,7 +56,7 @@ class PolicySearch(Strategy):
 
     def _refuse_arbitrary_choice(self, settings: FinalSelectionSettings) -> None:
         """Raise RunFailed if the choice was no better than chance. The run then still saves its models."""
-        verdict = self.judge_choice(settings.plan) if settings.fails_at_chance else None
+        verdict = self.judge_choice(settings.plan)
         if verdict is not None and verdict.above_chance == "false":
             raise RunFailed(verdict.text)
 

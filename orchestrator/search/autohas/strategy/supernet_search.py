@@ -12,7 +12,6 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from ripieno._shared import behaviors
 from ripieno.orchestrator.engine.core.journaled_choices import POLICY, recall
 from ripieno.orchestrator.engine.core.messages import (
     NONE,
@@ -85,7 +84,6 @@ class SupernetSettings:
         validation: Validation samples per reward.
         horizon: Minimum number of steps on temporary weights.
         learning_rate: That of the architecture policy. None derives it from the number of updates.
-        keeps_timing: Fit the shared training's length to the GPU-seconds that remain.
         continues: The finalists continue the shared training, instead of starting from scratch.
         near_limit: Sample only architectures near the limits of `costs`.
     """
@@ -103,7 +101,6 @@ class SupernetSettings:
     steps: int | None = None
     gpu_s: float | None = None
     gpus: float = 0.0
-    keeps_timing: bool = True
     costs: ModelCosts = field(default_factory=ModelCosts)
     continues: bool = False
     near_limit: bool = False
@@ -279,8 +276,7 @@ class SupernetSearch(PolicySearch):
         self._training.stop()
 
     def save_worker_state(self) -> None:
-        if behaviors.saves_supernet_on_drain(self._base.behavior):
-            self._training.save_worker_state()
+        self._training.save_worker_state()
 
     @property
     def is_saving_worker_state(self) -> bool:
@@ -446,7 +442,7 @@ class SupernetSearch(PolicySearch):
         """Return each budget in steps. Until gradients have been timed, GPU-seconds count as no budget."""
         settings, state = self.settings, self._state
         timed = settings.gpu_s and state.timed_s and settings.gpu_s * state.timed / (settings.gpus * state.timed_s)
-        if timed and settings.keeps_timing:
+        if timed:
             timed = state.cost_steps + max(0.0, 1 - state.spent) * timed
         return list(
             filter(None, (settings.trainings and settings.trainings * self._count_training(), settings.steps, timed))
@@ -508,7 +504,7 @@ class SupernetSearch(PolicySearch):
         if state.gradients < warm_up and not self._has_lower_bound:
             cell = _enlarge(settings.architecture, cell, 1 - state.gradients / warm_up, random)
         subnet: dict[str, Json] = {"model": self._build_arguments(cell)}
-        has_budget = not (settings.gpu_s and settings.keeps_timing) or state.gradients >= TIMED_GRADIENTS
+        has_budget = not settings.gpu_s or state.gradients >= TIMED_GRADIENTS
         if has_budget and state.tuning.updates < plan.tuning_updates * min(1.0, (state.gradients + 1) / warm_up):
             common = Random(f"{settings.seed} tuning {state.tuning.updates}")
             policy, cell = self._tuner, self._tuner.draw(random)
@@ -545,13 +541,10 @@ class SupernetSearch(PolicySearch):
         scoring = params["subnet"].get("scoring", {})
         cost = 1 + self._count_forward(scoring.get("count", 0)) + scoring.get("batches", {}).get("steps", 0)
         state.gradients, state.cost_steps = state.gradients + 1, state.cost_steps + cost
-        if settings.gpu_s and settings.keeps_timing:
+        if settings.gpu_s:
             if "optimizer" not in scoring:  # steps on temporary weights are faster than the supernet's
                 state.timed, state.timed_s = state.timed + cost, state.timed_s + completed.result.computed_s
             self._spend(completed.result.computed_s * settings.gpus / settings.gpu_s)
-        elif settings.gpu_s and not scoring and state.timed < TIMED_GRADIENTS:
-            state.timed, state.timed_s = state.timed + 1, state.timed_s + completed.result.computed_s
-            state.plan = self._make_plan() if state.timed == TIMED_GRADIENTS else state.plan
         if state.prior:
             self._set_prior(PRIOR * max(0.0, 1 - state.gradients / PRIOR_GRADIENTS))
         if scoring:
@@ -623,8 +616,7 @@ class SupernetSearch(PolicySearch):
         state.final_selection = FinalSelection.start(
             recall(POLICY, lambda: configs), training.samples, final, state.now_s, *start
         )
-        if final.checks_chance:
-            state.final_selection.chance_check = self._make_chance_check(state.final_selection.confirmation.configs[0])
+        state.final_selection.chance_check = self._make_chance_check(state.final_selection.confirmation.configs[0])
 
     def _make_chance_check(self, favorite: Config) -> ChanceCheck:
         plan = self.settings.final.plan

@@ -52,7 +52,7 @@ class SuccessiveHalving:
         ] = None,
     ) -> None:
         self._eta, self._proposals = eta, Proposals(scope, sample_uniform)
-        trials, self._finishes_leader = self._proposals.trials, scope.finishes_leader
+        trials = self._proposals.trials
         if first is None:
             halvings = 0
             while count_survivors(trials, eta, halvings) > 1:
@@ -84,8 +84,6 @@ class SuccessiveHalving:
     @property
     def epochs(self) -> float:
         reached = [count_survivors(self._proposals.trials, self._eta, rung) for rung in range(len(self._rungs))]
-        if not self._finishes_leader:
-            reached = [*(count for count in reached if count > 1), 1]
         return sum_rung_epochs(self._rungs, reached)
 
     @property
@@ -109,7 +107,7 @@ class SuccessiveHalving:
     def _promote_best(self) -> None:
         """Promote the best trials of a completed rung, unless this was the last rung."""
         state = self.state
-        if (len(state.scores) == 1 and not self._finishes_leader) or state.rung + 1 == len(self._rungs):
+        if state.rung + 1 == len(self._rungs):
             return
         best = rank_trials(state.scores)[: count_survivors(self._proposals.trials, self._eta, state.rung + 1)]
         state.waiting = sorted(trial for trial in best if state.scores[trial] > WORST)

@@ -14,7 +14,6 @@ from optuna.samplers import BaseSampler
 from optuna.trial import FrozenTrial, TrialState
 
 from ripieno._shared.private_names import get_private, set_private
-from ripieno.orchestrator.search.methods.nsga2_sampler import SteadyStateNsga2
 from ripieno.orchestrator.search.methods.optuna_adapter import HistoryStorage, silence_optuna
 from ripieno.orchestrator.search.methods.samplers import RUNNING_FOR_GP
 from ripieno.orchestrator.search.trials.objective_pickling import dump_text, load_text
@@ -28,7 +27,7 @@ class LocalStudy:
     """A real `optuna.Study` with the search's history and one running trial.
 
     Args:
-        described: See `OptunaStudy.describe`. Runs of earlier releases lack its entry "sequence".
+        described: See `OptunaStudy.describe`.
         given: The parts of the user's study, if the search has one.
 
     Attributes:
@@ -37,7 +36,7 @@ class LocalStudy:
     """
 
     def __init__(self, described: Mapping[str, Any], number: int, given: StudyObjective | None) -> None:
-        self._sequence: Mapping[str, Any] = described.get("sequence", {})
+        self._sequence: Mapping[str, Any] = described["sequence"]
         earlier = copy.deepcopy(given.earlier) if given else []
         for index, trial in enumerate(earlier):
             set_private(trial, "_trial_id", index + 1)
@@ -53,13 +52,13 @@ class LocalStudy:
                 study_name=given.name if given else "ripieno",
                 directions=described["directions"],
             )
-        for key, text in self._sequence.get("system_attrs", {}).items():
+        for key, text in self._sequence["system_attrs"].items():
             storage.set_study_system_attr(get_private(self.study, "_study_id"), key, json.loads(text))
         for key, value in given.attributes.items() if given else ():
             self.study.set_user_attr(key, value)
         self.trial_id = storage.create_new_trial(get_private(self.study, "_study_id"))
         storage.get_trial(self.trial_id).number = len(earlier) + number
-        if (earlier or not self._sequence.get("is_unbroken")) and isinstance(
+        if (earlier or not self._sequence["is_unbroken"]) and isinstance(
             self.study.sampler, optuna.samplers.QMCSampler
         ):
             # Its own counter is in the study, of which concurrent trials have equal copies.
@@ -78,10 +77,10 @@ class LocalStudy:
         return changes
 
     def _make_sampler(self, described: Mapping[str, Any], given: StudyObjective | None) -> BaseSampler:
-        if state := self._sequence.get("sampler"):
+        if state := self._sequence["sampler"]:
             return load_text(state)  # type: ignore[no-any-return]
         if given is None:
-            return _make_named_sampler(described["sampler"], described["seed"], is_steady=not self._sequence)
+            return _make_named_sampler(described["sampler"], described["seed"])
         sampler: BaseSampler = load_text(dump_text(given.sampler))
         if not self._sequence["is_unbroken"]:
             sampler.reseed_rng()
@@ -90,11 +89,11 @@ class LocalStudy:
     def _make_pruner(self, given: StudyObjective | None) -> BasePruner | None:
         if given:
             return copy.deepcopy(given.pruner)
-        options = self._sequence.get("median_pruner")
+        options = self._sequence["median_pruner"]
         return MedianPruner(**options) if options else None
 
 
-def _make_named_sampler(options: Mapping[str, Any], seed: int, *, is_steady: bool) -> BaseSampler:
+def _make_named_sampler(options: Mapping[str, Any], seed: int) -> BaseSampler:
     match options["name"]:
         case "tpe":
             candidates = {"n_ei_candidates": options["candidates"]} if "candidates" in options else {}
@@ -102,8 +101,7 @@ def _make_named_sampler(options: Mapping[str, Any], seed: int, *, is_steady: boo
         case "gp":
             return optuna.samplers.GPSampler(seed=seed, n_startup_trials=options["startup"])
         case "nsga2":
-            kind = SteadyStateNsga2 if is_steady else optuna.samplers.NSGAIISampler
-            return kind(population_size=options["population"], seed=seed)
+            return optuna.samplers.NSGAIISampler(population_size=options["population"], seed=seed)
         case "cma_es":
             return optuna.samplers.CmaEsSampler(popsize=options["population"], seed=seed)
         case "sobol":

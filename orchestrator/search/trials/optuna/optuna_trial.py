@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from math import ceil, isnan
 from typing import Any
 
@@ -18,7 +18,7 @@ from optuna.distributions import (
 from optuna.trial import FrozenTrial, TrialState
 
 from ripieno._shared.private_names import get_private
-from ripieno.orchestrator.search.methods.optuna_adapter import to_scalar, use_scipy_cdfs
+from ripieno.orchestrator.search.methods.optuna_adapter import to_scalar
 from ripieno.orchestrator.search.trials.objective_loading import ObjectiveInvalid
 from ripieno.orchestrator.search.trials.objective_pickling import dump_text
 from ripieno.orchestrator.search.trials.optuna.optuna_local_study import LocalStudy
@@ -106,7 +106,7 @@ class LinkedTrial(ReportingTrial):
         self._record = link.record
         self._given = given
         self._objectives: Sequence[str] = study["objectives"]
-        self._sequence: Mapping[str, Any] = study.get("sequence", {})
+        self._sequence: Mapping[str, Any] = study["sequence"]
         self._has_user_study = user_study is not None
         self._values = PythonValues()
         self._is_finished = False
@@ -114,7 +114,7 @@ class LinkedTrial(ReportingTrial):
         self._pickled_choices: dict[str, str] = {}
         self._local = LocalStudy(study, link.trial.number, user_study)
         self._local.study.stop = lambda: link.record({"requests": {"stop": True}})  # type: ignore[method-assign]
-        if queued := {name: to_scalar(given[name]) for name in self._sequence.get("queued", ()) if name in given}:
+        if queued := {name: to_scalar(given[name]) for name in self._sequence["queued"] if name in given}:
             storage = get_private(self._local.study, "_storage")
             storage.set_trial_system_attr(self._local.trial_id, "fixed_params", queued)
         super().__init__(self._local.study, self._local.trial_id)
@@ -124,7 +124,7 @@ class LinkedTrial(ReportingTrial):
 
     def complete(self, metrics: Mapping[str, float]) -> None:
         """End the trial with these metrics, if they include all values of the study."""
-        names = [UNNAMED if UNNAMED in metrics else self._sequence.get("metric", UNNAMED), *self._objectives]
+        names = [UNNAMED if UNNAMED in metrics else self._sequence["metric"], *self._objectives]
         if all(name in metrics for name in names):
             values = [metrics[name] for name in names]
             if any(map(isnan, values)):
@@ -134,7 +134,7 @@ class LinkedTrial(ReportingTrial):
 
     def finish(self, state: TrialState, values: Sequence[float] | None = None) -> None:
         """Tell the sampler how the trial ended, and send what later trials need. Only the first call counts."""
-        if self._is_finished or not self._sequence:
+        if self._is_finished:
             return
         self._is_finished = True
         ended = self.study.tell(self, values, state)
@@ -164,11 +164,6 @@ class LinkedTrial(ReportingTrial):
         super().set_user_attr(key, value)
         self._record({"attributes": {str(key): text}})
 
-    def set_constraint(self, key: str, value: float) -> None:
-        if not self._sequence:
-            raise NotImplementedError("a search that an earlier release started has no constraints. Start a new one")
-        super().set_constraint(key, value)
-
     def _suggest(self, name: str, distribution: BaseDistribution) -> Any:
         """Sample a value for any of the `suggest_*` methods."""
         if isinstance(distribution, CategoricalDistribution):
@@ -179,8 +174,7 @@ class LinkedTrial(ReportingTrial):
         if name in self._given and name not in self._fixed_params:
             self._repeat_draw(name, distribution)
             self._fixed_params = {**self._fixed_params, name: to_scalar(self._given[name])}
-        with nullcontext() if self._sequence else use_scipy_cdfs():
-            value = get_private(optuna.Trial, "_suggest")(self, name, distribution)
+        value = get_private(optuna.Trial, "_suggest")(self, name, distribution)
         plain = value.item() if hasattr(value, "item") else value
         self._record({"config": {name: plain}, "distributions": {name: distribution_to_json(distribution)}})
         return self._decode(name, value)
@@ -194,7 +188,7 @@ class LinkedTrial(ReportingTrial):
 
     def _repeat_draw(self, name: str, distribution: BaseDistribution) -> None:
         """Advance the sampler as the interrupted attempt at this trial did, which keeps the sequence."""
-        if self._sequence and not distribution.single() and not self._is_relative_param(name, distribution):
+        if not distribution.single() and not self._is_relative_param(name, distribution):
             self.study.sampler.sample_independent(self.study, self._get_latest_trial(), name, distribution)
 
     def _decode(self, name: str, value: Any) -> Any:
