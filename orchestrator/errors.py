@@ -262,7 +262,7 @@ class DecisionMismatch(BadInput):
         return (
             f"the run was written by {self.stored_version}, but the installed version is {self.current_version}, "
             f"which behaves differently at entry {self.batch:,} of the run's journal (its event log). The run was "
-            "not modified. To resume or inspect it, install the version that wrote it. Otherwise start a new run "
+            "not modified. To resume it, install the version that wrote it. Otherwise start a new run "
             "from its last checkpoint or model."
         )
 

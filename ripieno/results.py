@@ -8,15 +8,8 @@ from ripieno._shared.lazy_exports import import_export
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.engine.journal.lock import LockHolder
-    from ripieno.orchestrator.runs.client.admin_calls import AuditEntry, Node, NodeFault, NodeHolder, Usage, User
-    from ripieno.orchestrator.runs.client.credentials_file import Access
-    from ripieno.orchestrator.runs.client.response_types import Cluster, Holder, SubmittedRun
-    from ripieno.orchestrator.runs.client.run_status import Status
-    from ripieno.orchestrator.runs.replay.run_status import Run
-    from ripieno.orchestrator.runs.simulation.per_quorum_results import Row, SimulationResult
-    from ripieno.orchestrator.runs.simulation.simulated_training_run import Point
-    from ripieno.orchestrator.runs.terminal.progress_statistics import Frame, WorkerStatus
-    from ripieno.orchestrator.runtime.summary.run_outcome_types import (
+    from ripieno.orchestrator.records.run_status import Run
+    from ripieno.orchestrator.records.summary.run_outcome_types import (
         Faults,
         Outcome,
         ReplayResult,
@@ -24,6 +17,13 @@ if TYPE_CHECKING:
         Waiting,
         WorkerStats,
     )
+    from ripieno.orchestrator.runs.client.admin_calls import AuditEntry, Node, NodeFault, NodeHolder, Usage, User
+    from ripieno.orchestrator.runs.client.credentials_file import Access
+    from ripieno.orchestrator.runs.client.response_types import Cluster, Holder, SubmittedRun
+    from ripieno.orchestrator.runs.client.run_status import Status
+    from ripieno.orchestrator.runs.simulation.per_quorum_results import Row, SimulationResult
+    from ripieno.orchestrator.runs.simulation.simulated_training_run import Point
+    from ripieno.orchestrator.runs.terminal.progress_statistics import Frame, WorkerStatus
 
 _EXPORTS = {
     "AuditEntry": "ripieno.orchestrator.runs.client.admin_calls",
@@ -40,16 +40,16 @@ _EXPORTS = {
     "LockHolder": "ripieno.orchestrator.engine.journal.lock",
     "Frame": "ripieno.orchestrator.runs.terminal.progress_statistics",
     "WorkerStatus": "ripieno.orchestrator.runs.terminal.progress_statistics",
-    "Run": "ripieno.orchestrator.runs.replay.run_status",
+    "Run": "ripieno.orchestrator.records.run_status",
     "Row": "ripieno.orchestrator.runs.simulation.per_quorum_results",
     "SimulationResult": "ripieno.orchestrator.runs.simulation.per_quorum_results",
     "Point": "ripieno.orchestrator.runs.simulation.simulated_training_run",
-    "Faults": "ripieno.orchestrator.runtime.summary.run_outcome_types",
-    "Outcome": "ripieno.orchestrator.runtime.summary.run_outcome_types",
-    "ReplayResult": "ripieno.orchestrator.runtime.summary.run_outcome_types",
-    "TimeSaved": "ripieno.orchestrator.runtime.summary.run_outcome_types",
-    "Waiting": "ripieno.orchestrator.runtime.summary.run_outcome_types",
-    "WorkerStats": "ripieno.orchestrator.runtime.summary.run_outcome_types",
+    "Faults": "ripieno.orchestrator.records.summary.run_outcome_types",
+    "Outcome": "ripieno.orchestrator.records.summary.run_outcome_types",
+    "ReplayResult": "ripieno.orchestrator.records.summary.run_outcome_types",
+    "TimeSaved": "ripieno.orchestrator.records.summary.run_outcome_types",
+    "Waiting": "ripieno.orchestrator.records.summary.run_outcome_types",
+    "WorkerStats": "ripieno.orchestrator.records.summary.run_outcome_types",
 }
 
 __all__ = [

@@ -21,6 +21,7 @@ from ripieno._api import run_functions, searching
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.storage.run_lookup import LAST, find_run
 from ripieno.orchestrator.errors import BadInput, ObjectiveNotPicklable, RunFailed
+from ripieno.orchestrator.records.stored_run_reader import read_run
 from ripieno.orchestrator.runs.compat import stored_tune_experiments
 from ripieno.orchestrator.runs.from_python.script_call_identity import identify_by
 from ripieno.orchestrator.runs.from_python.script_calls import describe_call
@@ -30,7 +31,6 @@ from ripieno.orchestrator.runs.from_python.tune_tracking import adopt_logger, fi
 from ripieno.orchestrator.runs.lifecycle.advisor_attachment import load_advisor, restore_advisor
 from ripieno.orchestrator.runs.location.decision import choose_location
 from ripieno.orchestrator.runs.location.entry_points import PYTHON_TUNE, Call, delegate
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.search.trials.advisor_handover import Handover
 from ripieno.orchestrator.search.trials.objective_pickling import dump_bytes
 from ripieno.orchestrator.search.tune.param_space import ParamSpace

@@ -29,11 +29,11 @@ from ripieno.orchestrator.engine.journal.records import Ended, Started
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.records.summary.run_outcome_file import save_outcome
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.client.credentials_file import FILE
 from ripieno.orchestrator.runs.client.run_status import Status
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
-from ripieno.orchestrator.runtime.summary.run_outcome_file import save_outcome
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.search.trials.search_trial_worker import make_debug_executor
 from ripieno.orchestrator.spec import Spec
 from tests.support.browser import CHROMIUM, LAST_CHART, open_ui_page, open_window, start_browser

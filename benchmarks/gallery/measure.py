@@ -25,10 +25,10 @@ from ripieno.orchestrator.engine.core.engine_interfaces import Pool
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.multi_stage_run import run_chain
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.preflight import check
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.spec import Spec

@@ -18,7 +18,7 @@ from benchmarks.gangs.settings import BATCH, CLIP_NORM
 from benchmarks.harness import Report
 from ripieno import run
 from ripieno.orchestrator.engine.core.messages import EventBatch
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+from ripieno.orchestrator.records.stored_run_reader import read_run
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 
 WORKERS, SLOWER = 3, 5

@@ -17,7 +17,7 @@ from benchmarks.gangs.settings import ANSWERS, BATCH, CLIP_NORM, LEARNING_RATE, 
 from examples.gpt.task import Bytes
 from ripieno import Split
 from ripieno.orchestrator.engine.core.messages import EventBatch, Result
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+from ripieno.orchestrator.records.stored_run_reader import read_run
 
 ROOT = Path(__file__).parents[2]
 STEPS = LOCAL_STEPS * ANSWERS

@@ -16,7 +16,7 @@ from benchmarks.goodput.ray_train_environment import ensure_ray_train_python
 from benchmarks.goodput.task import FOLDER
 from benchmarks.goodput.worker_kills import run_with_kills
 from ripieno.orchestrator.engine.core.messages import EventBatch, Result
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+from ripieno.orchestrator.records.stored_run_reader import read_run
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 
 ROOT = Path(__file__).parents[2]

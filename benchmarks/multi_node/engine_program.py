@@ -14,10 +14,10 @@ from typing import TextIO
 
 from ripieno.orchestrator.cli.foreground_run import run_in_foreground
 from ripieno.orchestrator.engine.core.messages import Actions, EventBatch, Joined, Left
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.start_and_resume import Runner, launch_run
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.preflight.check_cluster_capacity import make_capacity_check
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
 from ripieno.orchestrator.spec import Spec
 

@@ -19,10 +19,10 @@ import torch
 
 from benchmarks.harness import Report, describe_range
 from benchmarks.result_checks.short_runs import SPECS, write_tables
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.multi_stage_run import run_chain
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.preflight import check
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import Spec
 from tests.support.digits_runs import open_inline_pool
 

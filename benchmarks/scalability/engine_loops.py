@@ -22,8 +22,8 @@ from ripieno.orchestrator.federate.strategy.settings_and_metrics import Federati
 from ripieno.orchestrator.federate.strategy.synchronous_rounds import Federation
 from ripieno.orchestrator.merge.strategy.best_merge_selection import MergeStrategy
 from ripieno.orchestrator.merge.strategy.merge_settings import MergeSettings, MethodChoice
+from ripieno.orchestrator.records.statistics.run_statistics import Summary
 from ripieno.orchestrator.runs.lifecycle.engine_event_loop import Engine
-from ripieno.orchestrator.runs.statistics.run_statistics import Summary
 from ripieno.orchestrator.search.methods.searcher_interface import Scope
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import TrialPlan
 from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch

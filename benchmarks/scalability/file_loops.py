@@ -12,8 +12,8 @@ from ripieno.orchestrator.engine.core.messages import EventBatch, Ref, Result, R
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.federate.results.tables import draw_histogram, write_partition, write_rounds
-from ripieno.orchestrator.runs.replay.run_status import list_all_runs
-from ripieno.orchestrator.runtime.models.trial_table_rows import TrialRow
+from ripieno.orchestrator.records.run_status import list_all_runs
+from ripieno.orchestrator.records.trial_table_rows import TrialRow
 from ripieno.orchestrator.search.results.tables import SearchObjectives, write_trial_files
 from ripieno.trainers.data.client_partition import count_client_labels
 

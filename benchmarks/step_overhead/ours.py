@@ -16,8 +16,8 @@ from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.engine.core.engine_interfaces import Pool
 from ripieno.orchestrator.engine.core.messages import TERMS, Actions, Assignment, EventBatch, Joined
 from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.train.strategy.lease_messages import decode_terms, encode_message

@@ -69,10 +69,10 @@ from ripieno.orchestrator.supported_platforms import CLIENT_ADVICE, CLUSTER_PACK
 if TYPE_CHECKING:
     from ripieno.cluster.forkserver import ForkServer
     from ripieno.orchestrator.cli.foreground_run import OutputMode
+    from ripieno.orchestrator.records.stored_run_reader import RecordedRun
+    from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
     from ripieno.orchestrator.runs.location.choices import Location
     from ripieno.orchestrator.runs.preflight.validate_spec import SpecInput
-    from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun
-    from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
     from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
     from ripieno.orchestrator.spec import Spec
 
@@ -314,8 +314,8 @@ def _start_or_resume(
     from ripieno.orchestrator.runs.lifecycle.existing_run_detection import find_existing_run
 
     if resume and name is not None and (folder := find_existing_run(spec, name, location.open_keys)) is not None:
+        from ripieno.orchestrator.records.stored_run_reader import read_run
         from ripieno.orchestrator.runs.preflight.resume_overrides import adopt_changes
-        from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 
         before = read_run(folder)
         updated = adopt_changes(before.spec, spec).model_copy(update={"environment": spec.environment})
@@ -405,9 +405,9 @@ def resume(
         return
     require_linux("resuming a run without a controller")
     from ripieno.orchestrator.engine.storage.run_lookup import find_run_anywhere
+    from ripieno.orchestrator.records.stored_run_reader import read_run
     from ripieno.orchestrator.runs.location.decision import choose_location
     from ripieno.orchestrator.runs.preflight.resume_overrides import override_resources
-    from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
     from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
 
     before = read_run(find_run_anywhere(run, state))
@@ -570,8 +570,8 @@ def sync(
             "run, use them on the controller's machine."
         )
     from ripieno.orchestrator.engine.storage.run_lookup import find_run_anywhere
+    from ripieno.orchestrator.records.stored_run_reader import list_stage_folders
     from ripieno.orchestrator.runs.replay.mlflow_sync import sync_tracking
-    from ripieno.orchestrator.runs.replay.stored_run_reader import list_stage_folders
 
     folder = find_run_anywhere(run, state).resolve()
     complete = True

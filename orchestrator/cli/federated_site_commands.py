@@ -114,8 +114,8 @@ def join(
 def status(run: RunName = "last", state: State = RUNS, json: Json = False) -> None:
     """List a run's connected, lost and missing sites. Run this on the server."""
     from ripieno.orchestrator.cli.run_output_formatting import render_sites
-    from ripieno.orchestrator.runs.replay.federated_site_status import read_site_statuses
-    from ripieno.orchestrator.runs.replay.run_status import read_status
+    from ripieno.orchestrator.records.federated_site_status import read_site_statuses
+    from ripieno.orchestrator.records.run_status import read_status
 
     sites = read_site_statuses(read_status(find_run_or_bundle(run, state), verify_models=False))
     if not sites:

@@ -75,10 +75,10 @@ def _find_local_run(run: str, state: Path) -> Path | None:
 
 def _print_local_output(folder: Path, *, follow: bool) -> None:
     """Print the output files of a run, or of each stage of a chain."""
+    from ripieno.orchestrator.engine.journal.engine_presence import find_engine
     from ripieno.orchestrator.engine.storage.run_folder import RunFolder
     from ripieno.orchestrator.engine.storage.stdout_log_files import OutputReader
-    from ripieno.orchestrator.runs.replay.run_status import find_engine
-    from ripieno.orchestrator.runs.replay.stored_run_reader import list_stage_folders
+    from ripieno.orchestrator.records.stored_run_reader import list_stage_folders
 
     readers: dict[Path, OutputReader] = {}
     is_empty = is_running = True

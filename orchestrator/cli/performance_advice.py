@@ -1,4 +1,4 @@
-"""`ripieno show RUN --advice`: a breakdown of the elapsed time, from the journal and file times, and suggestions."""
+"""`ripieno show RUN --advice`: a breakdown of the elapsed time, from the outcomes and file times, and suggestions."""
 
 from __future__ import annotations
 
@@ -11,13 +11,11 @@ from rich.table import Table
 from rich.text import Text
 
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.records.statistics.time_breakdown import TimeBreakdown, TimeCategory, suggest_speedups
+from ripieno.orchestrator.records.stored_outcomes import read_batches
+from ripieno.orchestrator.records.stored_run_reader import read_run
+from ripieno.orchestrator.records.summary.waiting_formatting import list_waiting_sentences
 from ripieno.orchestrator.runs.lifecycle.waiting_report import explain_waiting
-from ripieno.orchestrator.runs.replay.journal_replay import replay_actions
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_replayable
-from ripieno.orchestrator.runs.state_machine_factory import build_core
-from ripieno.orchestrator.runs.statistics.time_breakdown import TimeBreakdown, TimeCategory, suggest_speedups
-from ripieno.orchestrator.runtime.summary.waiting_formatting import list_waiting_sentences
 from ripieno.orchestrator.text_formatting import format_duration
 
 LABELS = {
@@ -59,13 +57,10 @@ class RunAdvice(NamedTuple):
 
 
 def analyze_run(folder: Path) -> RunAdvice:
-    """Analyze a finished or running run. Cost: One replay of its journal."""
-    run, breakdown = read_replayable(folder), TimeBreakdown()
-    try:
-        for batch, actions in replay_actions(build_core(run.spec), run.journal.records(), run.started.code):
-            breakdown.observe(batch, actions)
-    except RunFailed:
-        pass
+    """Analyze a finished or running run."""
+    run, breakdown = read_run(folder), TimeBreakdown()
+    for record in read_batches(run):
+        breakdown.observe(record.batch, record.actions)
     uses_s = {**breakdown.seconds(), TimeCategory.RECORD: _measure_artifacts_s(run.files)}
     advice = list(suggest_speedups(run.spec, breakdown, uses_s))
     waiting = explain_waiting(run.spec, breakdown.summary.waiting)

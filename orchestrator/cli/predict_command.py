@@ -11,7 +11,7 @@ from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import find_run_anywhere
 from ripieno.orchestrator.engine.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, list_stage_folders, read_run
+from ripieno.orchestrator.records.stored_run_reader import RecordedRun, list_stage_folders, read_run
 from ripieno.orchestrator.spec import Spec
 
 INHERITED = {"task", "seed", "environment", "deterministic", "evaluation_batch_size"}

@@ -147,9 +147,9 @@ def list_submitted(state: Path, limit: int = 0) -> Sequence[SubmittedRun]:
 
 def filter_submitted(state: Path, conditions: Mapping[str, object]) -> Sequence[SubmittedRun]:
     """Return the local controller's runs that match conditions, among those whose state only the queue knows."""
+    from ripieno.orchestrator.records.run_status import get_spec_value
     from ripieno.orchestrator.records.stored_specs import parse_stored
     from ripieno.orchestrator.runs.client.credentials_file import is_remote
-    from ripieno.orchestrator.runs.replay.run_status import get_spec_value
 
     facts = {key: value for key, value in conditions.items() if key in ("status", "name")}
     keys = conditions.keys() - facts.keys()

@@ -57,8 +57,8 @@ def restore_for_resume(source: SpecInput, location: Location, folder: Path, name
 
 def _use_earlier_code(folder: Path) -> None:
     """The preflight checks must not import edits that the run will not use."""
+    from ripieno.orchestrator.records.stored_run_reader import read_run
     from ripieno.orchestrator.runs.lifecycle.existing_run_detection import has_started
-    from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
     from ripieno.orchestrator.runtime.user_code.kept_code import adopt_earlier_code
 
     if has_started(files := RunFolder(folder.resolve())):

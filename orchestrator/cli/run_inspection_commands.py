@@ -33,7 +33,7 @@ def replay(run: RunName, state: State = RUNS, json: Json = False) -> None:
     add_import_paths(Path.cwd())
     from ripieno.orchestrator.cli.log_config import log_to_stderr
     from ripieno.orchestrator.cli.run_output_formatting import render_replay
-    from ripieno.orchestrator.runs.replay.stored_run_reader import list_stage_folders
+    from ripieno.orchestrator.records.stored_run_reader import list_stage_folders
     from ripieno.orchestrator.runs.replay.weight_verification import replay as do_again
 
     log_to_stderr("warning")
@@ -70,9 +70,9 @@ def report(
     """Write a self-contained HTML report of one or more runs."""
     forward_if_remote("report", runs, state, to)
     from ripieno.orchestrator.cli.run_output_formatting import render_run, render_text
+    from ripieno.orchestrator.records.run_status import read_status
+    from ripieno.orchestrator.records.stored_run_reader import list_stage_folders
     from ripieno.orchestrator.runs.html_report import write_report
-    from ripieno.orchestrator.runs.replay.run_status import read_status
-    from ripieno.orchestrator.runs.replay.stored_run_reader import list_stage_folders
 
     found = list(dict.fromkeys(find_run_or_bundle(run, state) for run in runs))
     texts = {
@@ -132,7 +132,7 @@ def diff(run: RunName, other: RunName, state: State = RUNS, json: Json = False) 
     """Compare two runs: spec, code, machine, task files and results."""
     forward_if_remote("diff", [run, other], state, json=json)
     from ripieno.orchestrator.cli.run_output_formatting import render_diff
-    from ripieno.orchestrator.runs.replay.run_diff import diff_runs
+    from ripieno.orchestrator.records.run_diff import diff_runs
 
     first, second = find_run_or_bundle(run, state), find_run_or_bundle(other, state)
     found = list(diff_runs(first, second))
@@ -169,7 +169,7 @@ def list_(
     from ripieno.orchestrator.cli.run_output_formatting import render_runs
     from ripieno.orchestrator.cli.terminal_output import print_blocks
     from ripieno.orchestrator.engine.storage.run_lookup import list_run_folders
-    from ripieno.orchestrator.runs.replay.run_status import (
+    from ripieno.orchestrator.records.run_status import (
         filter_runs,
         find_ranking_direction,
         rank_runs,
@@ -300,8 +300,8 @@ def show(
         _print_advice(folder, json)
         return
     from ripieno.orchestrator.cli.run_output_formatting import render_run
+    from ripieno.orchestrator.records.run_status import read_status
     from ripieno.orchestrator.runs.replay.run_archive import is_bundle
-    from ripieno.orchestrator.runs.replay.run_status import read_status
 
     queued = queue_commands.find_submitted(folder.name, state)
     # The JSON of a stopping run keeps the keys of its folder's record.
@@ -323,14 +323,14 @@ def show(
 
 def _print_decisions(folder: Path, every: bool, json: bool) -> None:
     from ripieno.orchestrator.cli.quorum_decision_report import HEADER, DecisionTable, encode_span, group_rounds
-    from ripieno.orchestrator.runs.replay.journal_replay import replay_decisions
-    from ripieno.orchestrator.runs.replay.stored_run_reader import list_stage_folders
+    from ripieno.orchestrator.records.stored_outcomes import read_decisions
+    from ripieno.orchestrator.records.stored_run_reader import list_stage_folders
 
     parts, table = list_stage_folders(folder), DecisionTable()
     for part in parts:
         if not json:
             print(HEADER if len(parts) == 1 else f"{part.name}\n{HEADER}")
-        for span in group_rounds(replay_decisions(part), every=every):
+        for span in group_rounds(read_decisions(part), every=every):
             print(encode_span(span) if json else table.format_span(span))
         if not json:
             print()
@@ -340,7 +340,7 @@ def _print_decisions(folder: Path, every: bool, json: bool) -> None:
 
 def _print_advice(folder: Path, json: bool) -> None:
     from ripieno.orchestrator.cli.performance_advice import analyze_run, render_advice
-    from ripieno.orchestrator.runs.replay.stored_run_reader import list_stage_folders
+    from ripieno.orchestrator.records.stored_run_reader import list_stage_folders
 
     for part in list_stage_folders(folder):
         found = analyze_run(part)

@@ -20,12 +20,10 @@ from ripieno.orchestrator.engine.core.messages import Cause
 from ripieno.orchestrator.engine.storage.git_status import COMMIT_ENV
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import DEFAULT_STATE
-from ripieno.orchestrator.runs.replay.run_status import Run, find_metric_name
-from ripieno.orchestrator.runtime.result_files.run_id_file import make_server_command
-from ripieno.orchestrator.runtime.strategy.progress_bar_goal import NODES_FINISHED
-from ripieno.orchestrator.runtime.summary.chain_summary import list_stage_runs
-from ripieno.orchestrator.runtime.summary.late_worker_results import compute_quantiles
-from ripieno.orchestrator.runtime.summary.run_outcome_types import (
+from ripieno.orchestrator.records.run_status import Run, find_metric_name
+from ripieno.orchestrator.records.summary.chain_summary import list_stage_runs
+from ripieno.orchestrator.records.summary.late_worker_results import compute_quantiles
+from ripieno.orchestrator.records.summary.run_outcome_types import (
     EXIT_CODE,
     MAX_WORKERS_SHOWN,
     STAGES,
@@ -37,7 +35,9 @@ from ripieno.orchestrator.runtime.summary.run_outcome_types import (
     TimeSaved,
     WorkerStats,
 )
-from ripieno.orchestrator.runtime.summary.waiting_formatting import NOTABLE_S, list_waiting_rows
+from ripieno.orchestrator.records.summary.waiting_formatting import NOTABLE_S, list_waiting_rows
+from ripieno.orchestrator.runtime.result_files.run_id_file import make_server_command
+from ripieno.orchestrator.runtime.strategy.progress_bar_goal import NODES_FINISHED
 from ripieno.orchestrator.text_formatting import (
     format_count,
     format_duration,
@@ -51,8 +51,8 @@ from ripieno.orchestrator.text_formatting import (
 if TYPE_CHECKING:
     from ripieno.orchestrator.cli.doctor_command import Finding
     from ripieno.orchestrator.engine.core.messages import Json
-    from ripieno.orchestrator.runs.replay.federated_site_status import SiteStatus
-    from ripieno.orchestrator.runs.replay.run_diff import Difference
+    from ripieno.orchestrator.records.federated_site_status import SiteStatus
+    from ripieno.orchestrator.records.run_diff import Difference
 
 LABEL_WIDTH = 13
 """Width of the label column, which fits "test accuracy"."""

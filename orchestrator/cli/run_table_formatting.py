@@ -17,10 +17,10 @@ from ripieno.orchestrator.cli.run_output_formatting import (
     render_commands,
     render_status,
 )
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.client.response_types import SubmittedRun
 from ripieno.orchestrator.runs.client.run_status import Status
 from ripieno.orchestrator.runs.terminal.text_and_json_output import SAVING
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.text_formatting import format_duration, format_headline
 
 PROGRAMS = ("ripieno ", "mlflow ")

@@ -18,9 +18,10 @@ ANSWER_S = 90.0
 def stacks(run: RunName, state: State = RUNS) -> None:
     """Print the Python stack of each rank of a running command, or else the last saved stacks."""
     forward_if_remote("stacks", [run], state)
+    from ripieno.orchestrator.engine.journal.engine_presence import has_engine
     from ripieno.orchestrator.engine.storage.run_lookup import find_run_anywhere
     from ripieno.orchestrator.engine.worker_pools.stack_reports import list_reports
-    from ripieno.orchestrator.runs.replay.run_status import has_engine, read_status
+    from ripieno.orchestrator.records.run_status import read_status
 
     files = RunFolder(find_run_anywhere(run, state))
     if not read_status(files.path, verify_models=False).spec.get("command"):
@@ -38,7 +39,7 @@ def stacks(run: RunName, state: State = RUNS) -> None:
 
 def _request_stacks(files: RunFolder) -> None:
     """Wait until the engine has handled the request, or has exited. Raises RipienoError after `ANSWER_S`."""
-    from ripieno.orchestrator.runs.replay.run_status import has_engine
+    from ripieno.orchestrator.engine.journal.engine_presence import has_engine
 
     deadline_s = time.monotonic() + ANSWER_S
     files.stacks_request.touch()

@@ -39,6 +39,8 @@ class TrialsSoFar(msgspec.Struct, omit_defaults=True):
         if self.best_value is not None:
             rows.append(("best so far", f"trial {self.best_trial}, {self.metric} {self.best_value:.4g}"))
             rows.append(("", format_config(self.best_config)))
+        if self.problem:
+            rows.append(("not read", self.problem))
         return [(label, sanitize_text(text, MAX_CHARS)) for label, text in rows]
 
     def add_to(self, record: object) -> object:
@@ -50,17 +52,20 @@ def read_trials_so_far(folder: Path, spec: Mapping[str, Any]) -> TrialsSoFar:
     """Summarize a run. The summary is empty unless it is a search that has started and has no results yet."""
     if not spec.get("search"):
         return TrialsSoFar()
-    from ripieno.orchestrator.runtime.models.stored_trials import read_stored_trials
+    from ripieno.orchestrator.records.stored_trials import read_stored_trials
 
     try:
         stored = read_stored_trials(RunFolder(folder))
         rows = [] if stored.has_results else stored.rows
     except (OSError, RipienoError) as error:
         return TrialsSoFar(problem=str(error))
+    problem = "" if stored.has_results else "; ".join(stored.problems)
     counts = dict(Counter(row.status for row in rows))
     if (best := next((row for row in rows if row.rank == 1), None)) is None:
-        return TrialsSoFar(counts)
-    return TrialsSoFar(counts, stored.log.metadata["metric"], best.trial, best.value, dict(best.config))
+        return TrialsSoFar(counts, problem=problem)
+    return TrialsSoFar(
+        counts, stored.log.metadata.get("metric", ""), best.trial, best.value, dict(best.config), problem
+    )
 
 
 def fetch_trials_so_far(run: str, state: Path) -> TrialsSoFar:

@@ -49,6 +49,7 @@ from ripieno.orchestrator.controller.run_submission import (
     prepare_code,
     release_code,
 )
+from ripieno.orchestrator.engine.journal.engine_presence import find_engine, is_held_elsewhere
 from ripieno.orchestrator.engine.storage.code_copies import find_latest_version
 from ripieno.orchestrator.engine.storage.engine_files import get_own_folder, locate_engine_files
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
@@ -57,11 +58,10 @@ from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, 
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.errors import JournalDamaged
 from ripieno.orchestrator.records.stored_specs import upgrade
+from ripieno.orchestrator.records.summary.model_hash_verification import read_end_record
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runs.client.credentials_file import FILE
 from ripieno.orchestrator.runs.client.run_status import Status
-from ripieno.orchestrator.runs.replay.run_status import find_engine, is_held_elsewhere
-from ripieno.orchestrator.runtime.summary.model_hash_verification import read_end_record
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runtime.workers.controller_fork_server import NAME_VARIABLE
 from ripieno.orchestrator.runtime.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.runtime.workers.ray_prestart import WORKER_MODULES as WORKERS

@@ -13,10 +13,10 @@ from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.engine.storage.run_folder import STAGE_NAME_PATTERN, RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import LAST, NoSuchRun, find_run
 from ripieno.orchestrator.errors import RipienoError
+from ripieno.orchestrator.records.stored_trials import read_stored_trials
 from ripieno.orchestrator.runs.client.errors import Refused
 from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES, Status
 from ripieno.orchestrator.runs.replay.parent_runs import UNKNOWN, explain_unfinished, explain_unreadable
-from ripieno.orchestrator.runtime.models.stored_trials import read_stored_trials
 from ripieno.orchestrator.spec.run_references import AFTER, RunReference, list_references, rename_runs
 
 MAX_PARENTS = 200

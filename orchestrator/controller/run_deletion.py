@@ -31,9 +31,9 @@ from ripieno.orchestrator.engine.storage.engine_files import get_own_folder
 from ripieno.orchestrator.engine.storage.private_working_directory import UNPACKED, PrivateDirectory
 from ripieno.orchestrator.engine.storage.run_index import INDEX_FILE
 from ripieno.orchestrator.errors import RipienoError
+from ripieno.orchestrator.records.stored_run_reader import read_run
 from ripieno.orchestrator.runs.client.credentials_file import FILE
 from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runs.run_deletion import (
     KnownRun,
     RunGraph,

@@ -17,8 +17,8 @@ from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS
 from ripieno.orchestrator.controller.run_accounting import count_unsaved, count_used
 from ripieno.orchestrator.controller.run_queue import Entry, has_allocation
 from ripieno.orchestrator.engine.storage.uris import redact_spec
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES, Status
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.text_formatting import format_task
 from ripieno.protos import controller_pb2 as pb
 

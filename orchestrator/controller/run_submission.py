@@ -33,11 +33,11 @@ from ripieno.orchestrator.engine.storage.withheld_values import (
     insert_values,
     make_hiding_variables,
 )
+from ripieno.orchestrator.records.stored_run_reader import Resubmission, save_resubmission
 from ripieno.orchestrator.records.stored_specs import copy_format, parse_stored
 from ripieno.orchestrator.runs.client.errors import Refused
 from ripieno.orchestrator.runs.client.run_status import Status
 from ripieno.orchestrator.runs.preflight.resume_overrides import drop_changeable
-from ripieno.orchestrator.runs.replay.stored_run_reader import Resubmission, save_resubmission
 from ripieno.orchestrator.runtime.environment.secrets import SECRETS_FILE_ENV
 from ripieno.orchestrator.runtime.user_code.import_path import list_code_folders, list_script_folders, list_user_folders
 

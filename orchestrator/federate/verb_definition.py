@@ -33,10 +33,10 @@ from ripieno.orchestrator.federate.strategy.settings_and_metrics import (
     Rounds,
 )
 from ripieno.orchestrator.federate.strategy.synchronous_rounds import Federation
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.runtime.strategy.learning_rate_scaling import resolve_percentages
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.verb.initial_weights import locate_start, resolve_start
 from ripieno.orchestrator.runtime.verb.verb_interface import Verb
 from ripieno.orchestrator.spec import Federate, Spec

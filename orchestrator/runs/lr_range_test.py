@@ -19,9 +19,9 @@ from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
 from ripieno.orchestrator.engine.spaces.space_discretization import build_config, discretize
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space
 from ripieno.orchestrator.errors import BadInput, RunFailed
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.stop_signal import Stop
 from ripieno.orchestrator.runs.preflight import check
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.verb.initial_weights import locate_start
 from ripieno.orchestrator.search.trial_settings_and_results import get_trial_defaults
 from ripieno.orchestrator.spec import Optimizer, Quorum, Search, Spec

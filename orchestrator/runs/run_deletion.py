@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
+from ripieno.orchestrator.engine.journal.engine_presence import find_engine, is_held_elsewhere
 from ripieno.orchestrator.engine.storage.mlflow_uris import (
     DATABRICKS,
     choose_registry,
@@ -38,7 +39,6 @@ from ripieno.orchestrator.engine.storage.run_lookup import LAST
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.engine.storage.withheld_values import load_spec
 from ripieno.orchestrator.runs.location.mlflow_settings import list_exported_uris
-from ripieno.orchestrator.runs.replay.run_status import find_engine, is_held_elsewhere
 from ripieno.orchestrator.runtime.result_files.run_id_file import list_identities
 from ripieno.orchestrator.spec import SECTIONS
 from ripieno.orchestrator.spec.run_references import list_references

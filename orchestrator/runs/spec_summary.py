@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from ripieno.orchestrator.records.stored_specs import parse_stored
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.verb_registry import get_verb
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.scripts.command.verb_definition import RAY_JOB_ROW
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import extract_stage

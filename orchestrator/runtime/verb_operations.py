@@ -1,4 +1,4 @@
-"""The code of the verbs that workers and stored runs need. It lies above this package, so it is named as text.
+"""The code of the verbs that workers need. It lies above this package, so it is named as text.
 
 A worker imports it on first use. The engine cannot send these names, because that of an earlier release does not.
 """
@@ -8,4 +8,3 @@ ALL_REDUCE_GANG_MEMBER = "ripieno.orchestrator.train.worker.sharded_worker_all_r
 REPEAT_LEASE = "ripieno.orchestrator.train.worker.lease_replay:repeat_lease"
 RUN_FEDERATED_TRIAL = "ripieno.orchestrator.search.federated.trial_isolation:run_federated_trial"
 RUN_FLOWER_OPERATION = "ripieno.orchestrator.federate.flower.simulation.operations:run_project_operation"
-RECOVER_TRIAL_LOG = "ripieno.orchestrator.runs.replay.trial_log_recovery:recover_trial_log"

@@ -20,8 +20,8 @@ from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import find_run
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.errors import BadInput, RipienoError
-from ripieno.orchestrator.runtime.models.stored_trials import read_search_spec, read_stored_trials
-from ripieno.orchestrator.runtime.models.trial_table_rows import format_config_value
+from ripieno.orchestrator.records.stored_trials import read_search_spec, read_stored_trials
+from ripieno.orchestrator.records.trial_table_rows import format_config_value
 from ripieno.orchestrator.search.constraint_validation import add_constraints
 from ripieno.orchestrator.search.methods.duplicate_trial_avoidance import Proposals, drop_duplicates, sample_uniform
 from ripieno.orchestrator.search.methods.given_configurations import complete_config
@@ -115,6 +115,7 @@ def resolve_earlier_search(spec: Spec, *, warns: bool = True) -> Spec:
     key = "extends" if search.extends else "start_from"
     try:
         stored = read_stored_trials(files)
+        stored.require_all()
         before = read_search_spec(files).search if stored.table.num_rows else None
         trials = parse_trials(before, stored.table) if before else []
     except (OSError, ValueError, KeyError, RipienoError) as error:  # includes pyarrow and pydantic errors

@@ -12,13 +12,14 @@ from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.engine.core.messages import GIVEN, Ref
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import PICKLE
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import Pairs
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.verb.run_profile import RunProfile
 from ripieno.orchestrator.runtime.verb.unsaved_work import UnsavedTrials
 from ripieno.orchestrator.runtime.verb.verb_interface import Verb
 from ripieno.orchestrator.search.earlier_search import RESOLVED_KEYS, build_scope, count_trials, resolve_earlier_search
+from ripieno.orchestrator.search.ended_trials import watch_trials
 from ripieno.orchestrator.search.methods.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.search.methods.pruners import HalvingPruner, MedianPruner, Pruner
 from ripieno.orchestrator.search.methods.samplers import SAMPLERS
@@ -33,7 +34,6 @@ from ripieno.orchestrator.search.objective_function_search_results import (
     write_objective_results,
 )
 from ripieno.orchestrator.search.objective_validation import check_objective_search, validate_objective_search
-from ripieno.orchestrator.search.results.ended_trials import watch_trials
 from ripieno.orchestrator.search.strategy.advised_search import AdvisedTrials
 from ripieno.orchestrator.search.strategy.objective_function_search import ObjectiveTrials
 from ripieno.orchestrator.search.strategy.objective_search_state import ObjectiveSearchSettings

@@ -12,10 +12,10 @@ from shutil import rmtree
 from ripieno._shared.warning_kinds import Warn, WarningText
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
 from ripieno.orchestrator.engine.tensor_store.saved_checkpoints import CheckpointReplaced, copy_saved_checkpoint
-from ripieno.orchestrator.runtime.models.trial_table_rows import TRIALS, TrialRow
+from ripieno.orchestrator.records.trial_table_rows import TRIALS, TrialRow
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
+from ripieno.orchestrator.search.ended_trials import build_trial_run
 from ripieno.orchestrator.search.failed_leaders import find_failed_leaders, summarize_failed_leaders, tag_failed_leaders
-from ripieno.orchestrator.search.results.ended_trials import build_trial_run
 from ripieno.orchestrator.search.results.trial_file_delivery import deliver_trial_files
 from ripieno.orchestrator.search.strategy.objective_function_search import ObjectiveTrials
 from ripieno.orchestrator.search.strategy.search_limits import warn_of_failed_majority

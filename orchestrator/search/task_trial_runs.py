@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Observer, Strategy
 from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
-from ripieno.orchestrator.search.results.ended_trials import TrialSource
+from ripieno.orchestrator.search.ended_trials import TrialSource
 from ripieno.orchestrator.search.strategy.checkpointed_trial_training import VALIDATION, get_numeric_param
 from ripieno.orchestrator.search.strategy.hyperparameter_search_strategy import TrialSearch
 from ripieno.orchestrator.search.strategy.trial_records import Trial

@@ -10,7 +10,7 @@ from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.engine.spaces.search_space import Config
 from ripieno.orchestrator.engine.spaces.trial_score import WORST, Mode, to_score
 from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
-from ripieno.orchestrator.runtime.models.trial_table_rows import TrialRow, format_config_value
+from ripieno.orchestrator.records.trial_table_rows import TrialRow, format_config_value
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
 from ripieno.orchestrator.search.federated.trial_parameters import build_federated_settings

@@ -1,4 +1,4 @@
-"""The changes to the trials of any search strategy, as records of its trial log."""
+"""The changes to the trials of any search strategy, as records of its outcome log."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from itertools import islice
 import msgspec
 
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
-from ripieno.orchestrator.engine.storage.trial_log import TrialUpdate
-from ripieno.orchestrator.runtime.models.trial_table_rows import TrialRow
+from ripieno.orchestrator.engine.outcomes.outcome_records import TrialUpdate
+from ripieno.orchestrator.records.trial_table_rows import TrialRow
 from ripieno.orchestrator.search.autohas.strategy.autohas import Autohas
 from ripieno.orchestrator.search.autohas.strategy.supernet_search import SupernetSearch
 from ripieno.orchestrator.search.objective_function_search_results import build_objective_rows

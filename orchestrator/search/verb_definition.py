@@ -13,10 +13,10 @@ from ripieno.orchestrator.engine.components import SEARCHERS
 from ripieno.orchestrator.engine.core.messages import WORKER, Json
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Domain
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space, walk_parameters
-from ripieno.orchestrator.runtime.models.trial_table_rows import TrialRow, format_config_value
+from ripieno.orchestrator.records.summary.run_outcome_types import SUBJECT_ROW, Outcome
+from ripieno.orchestrator.records.trial_table_rows import TrialRow, format_config_value
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
-from ripieno.orchestrator.runtime.summary.run_outcome_types import SUBJECT_ROW, Outcome
 from ripieno.orchestrator.runtime.verb.initial_weights import locate_start, resolve_start
 from ripieno.orchestrator.runtime.verb.run_profile import RunProfile
 from ripieno.orchestrator.runtime.verb.verb_interface import Verb

@@ -17,8 +17,8 @@ from ripieno.orchestrator.engine.core.messages import (
     Result,
     Row,
 )
-from ripieno.orchestrator.runtime.summary.late_worker_results import ResultClassifier, Verdict, compute_quantiles
-from ripieno.orchestrator.runtime.summary.run_outcome_types import MAX_WORKERS_SHOWN
+from ripieno.orchestrator.records.summary.late_worker_results import ResultClassifier, Verdict, compute_quantiles
+from ripieno.orchestrator.records.summary.run_outcome_types import MAX_WORKERS_SHOWN
 from ripieno.orchestrator.tracking.name_sanitizing import MetricNames, sanitize_name
 
 SPAN_S = 5.0

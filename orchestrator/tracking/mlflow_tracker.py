@@ -89,10 +89,9 @@ class Tracker:
     """An engine observer that logs to MLflow. `observe` never blocks and never raises.
 
     A writer process creates or continues the MLflow run, and retries until MLflow responds. Entries that the writer
-    cannot accept in time are dropped; `sync_tracking` sends them later from the journal.
+    cannot accept in time are dropped; `sync_tracking` sends them later from the outcome log.
 
-    Entries are buffered for up to a second, until a later event batch. The writer does not read the journal itself,
-    because it would have to replay every decision.
+    Entries are buffered for up to a second, until a later event batch.
 
     Cost: 4 µs per result on a busy machine, including the hand-over.
     """
@@ -145,7 +144,7 @@ class Tracker:
     def catch_up(
         cls, started: Started, folder: Path, destination: Destination, patience_s: float, options: str = ""
     ) -> Tracker:
-        """Create a tracker that is fed a whole journal and sends everything that MLflow lacks.
+        """Create a tracker that is fed a whole run and sends everything that MLflow lacks.
 
         Each call of `observe` may wait up to `patience_s` for a busy writer. `options` are those of `track sync` that
         chose the destination, for the command that the report suggests.

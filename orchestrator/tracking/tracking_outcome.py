@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from ripieno.orchestrator.runtime.summary.registration_outcome import apply_registration
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.records.summary.registration_outcome import apply_registration
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.tracking.mlflow_tracker import TrackingReport
 
 LABELS = ("registered", "not registered", "registry", "not recorded", "in MLflow")

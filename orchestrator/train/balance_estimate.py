@@ -7,11 +7,11 @@ from math import ceil
 from statistics import fmean
 
 from ripieno._shared.pass_planning.step_planning import plan_step
+from ripieno.orchestrator.records.statistics.waiting_statistics import WaitingStatistics
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.quorum_options import Quorum
 from ripieno.orchestrator.spec.train_section import Train
 from ripieno.orchestrator.train.spec_validation import BALANCED_PARTS, count_balanced_parts, validate_train
-from ripieno.orchestrator.train.waiting_statistics import WaitingStatistics
 
 MIN_SAVING = 0.1  # of the steps' time; a smaller one is within the estimate's error
 MIN_SLOWDOWN = 1.15

@@ -13,10 +13,10 @@ from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.engine.core.messages import AGGREGATOR, WORKER, Json, Late, Model
 from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
 from ripieno.orchestrator.records.stored_specs import parse_stored
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.runtime.strategy.batch_assignment import count_blocks_per_epoch
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.verb.initial_weights import locate_start, resolve_start
 from ripieno.orchestrator.runtime.verb.run_profile import RunProfile
 from ripieno.orchestrator.runtime.verb.verb_interface import Verb

@@ -11,7 +11,7 @@ from ripieno.orchestrator.runs.location.entry_points import PYTHON_MERGE, Call, 
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+    from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 
 
 def merge(

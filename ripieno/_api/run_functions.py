@@ -16,10 +16,10 @@ from ripieno.orchestrator.runs.location.entry_points import PYTHON_RESUME, PYTHO
 if TYPE_CHECKING:
     from torch import nn
 
+    from ripieno.orchestrator.records.run_status import Run
+    from ripieno.orchestrator.records.summary.run_outcome_types import Outcome, ReplayResult
     from ripieno.orchestrator.runs.preflight.validate_spec import SpecInput
-    from ripieno.orchestrator.runs.replay.run_status import Run
     from ripieno.orchestrator.runs.simulation import SimulationResult
-    from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome, ReplayResult
     from ripieno.orchestrator.runtime.user_code.callback_api import Callback
     from ripieno.orchestrator.spec import Spec
 
@@ -186,11 +186,11 @@ def resume(
     """
     from ripieno.orchestrator.engine.storage.run_lookup import find_run_anywhere
     from ripieno.orchestrator.engine.storage.uris import require_path
+    from ripieno.orchestrator.records.stored_run_reader import read_run
     from ripieno.orchestrator.runs.from_python.script_calls import describe_call
     from ripieno.orchestrator.runs.lifecycle.start_and_resume import resume_run
     from ripieno.orchestrator.runs.location.decision import choose_location
     from ripieno.orchestrator.runs.preflight.resume_overrides import override_resources
-    from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
     from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
 
     before = read_run(find_run_anywhere(run, require_path("state", state)))
@@ -284,7 +284,7 @@ def runs(*, state: Path | str = STATE) -> list[Run]:
         The runs, newest first, each with its name, verb, status, metrics, folder and outcome.
     """
     from ripieno.orchestrator.engine.storage.uris import require_path
-    from ripieno.orchestrator.runs.replay.run_status import list_all_runs
+    from ripieno.orchestrator.records.run_status import list_all_runs
 
     return list_all_runs(require_path("state", state))
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     import optuna
     import pyarrow as pa
 
-    from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+    from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
     from ripieno.orchestrator.search.trials.advisor_handover import Handover
 
 _CHECKPOINT_TAG = "ripieno.chosen_checkpoint"
@@ -64,7 +64,7 @@ class SearchResult:
         from ripieno.orchestrator.engine.storage.run_lookup import find_run
         from ripieno.orchestrator.engine.storage.uris import require_path
         from ripieno.orchestrator.errors import RunFailed
-        from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
+        from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 
         folder = find_run(require_path("state", state), run, "search").resolve()
         outcome = load_outcome(folder)
@@ -119,7 +119,7 @@ class SearchResult:
         """
         from ripieno.orchestrator.engine.journal.reader import JournalReader
         from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-        from ripieno.orchestrator.runtime.models.stored_trials import read_search_spec
+        from ripieno.orchestrator.records.stored_trials import read_search_spec
         from ripieno.orchestrator.search.earlier_search import parse_trials
         from ripieno.orchestrator.search.results.optuna_study import convert_to_study
 
@@ -311,9 +311,9 @@ def _pickle_function(function: Callable[..., Any], name: str, folder: Path) -> s
 def _read_partial_result(folder: Path) -> SearchResult:
     from ripieno.orchestrator.engine.storage.run_folder import RunFolder
     from ripieno.orchestrator.errors import RunFailed
-    from ripieno.orchestrator.runs.replay.run_status import read_status
-    from ripieno.orchestrator.runtime.models.stored_trials import read_stored_trials
-    from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+    from ripieno.orchestrator.records.run_status import read_status
+    from ripieno.orchestrator.records.stored_trials import read_stored_trials
+    from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 
     trials = read_stored_trials(RunFolder(folder))
     best = next((row for row in trials.rows if row.rank == 1), None)
@@ -336,7 +336,7 @@ def _read_partial_result(folder: Path) -> SearchResult:
 def _read_result(outcome: Outcome) -> SearchResult:
     from ripieno.orchestrator.engine.storage.run_folder import RunFolder
     from ripieno.orchestrator.errors import RunFailed
-    from ripieno.orchestrator.runtime.models.stored_trials import read_stored_trials
+    from ripieno.orchestrator.records.stored_trials import read_stored_trials
 
     if outcome.outcome != "done" or "ripieno.chosen" not in outcome.tags:
         raise RunFailed(f"the search {outcome.run} has no result: {outcome.reason or dict(outcome.rows)}")

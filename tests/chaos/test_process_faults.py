@@ -15,11 +15,11 @@ from mlflow import MlflowClient
 from ripieno.orchestrator.engine.core.messages import EventBatch, Result
 from ripieno.orchestrator.engine.journal.code_version import get_code_version
 from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runs.replay.journal_replay import replay_actions
 from ripieno.orchestrator.runs.replay.mlflow_sync import sync_tracking
 from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.runs.state_machine_factory import build_core
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.spec import load
 from ripieno.orchestrator.tracking.metrics_from_events import Point
 from tests.support.chaos.fault_injection import INJECTORS

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from tests.cli.test_commands import ripieno
 from tests.support.forked_command import start_command
 

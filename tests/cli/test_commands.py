@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.orchestrator.runtime.summary.run_outcome_file import save_outcome
+from ripieno.orchestrator.records.summary.run_outcome_file import save_outcome
 from tests.cli.test_run_listing import append, make, make_outcome
 
 TASK = """
@@ -228,7 +228,7 @@ finally:
 
 @pytest.mark.slow
 def test_a_trainings_statistics_are_kept_without_matplotlib() -> None:
-    program = "import sys, ripieno.orchestrator.runs.html_report.chart_data; sys.exit('matplotlib' in sys.modules)"
+    program = "import sys, ripieno.orchestrator.records.statistics.run_history; sys.exit('matplotlib' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
 
 

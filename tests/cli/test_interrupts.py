@@ -21,7 +21,7 @@ RUN = """
 import os, sys, time
 from pathlib import Path
 from ripieno.orchestrator.cli.foreground_run import run_in_foreground as in_foreground
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from tests.support.recorded_events import make_spec, record_event_batches
 
 spec = make_spec(quorum="full")

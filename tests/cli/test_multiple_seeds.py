@@ -9,7 +9,7 @@ import pytest
 
 from ripieno.orchestrator.cli.multi_seed_runs import render_seed_summary, run_with_seeds
 from ripieno.orchestrator.cli.run_output_formatting import render_text
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import Spec
 from tests.cli.test_run_listing import make_outcome
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from ripieno.orchestrator.cli.run_output_formatting import render_diff, render_text
+from ripieno.orchestrator.records.run_diff import diff_json, diff_runs
+from ripieno.orchestrator.records.run_status import filter_runs, list_all_runs, rank_runs
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
-from ripieno.orchestrator.runs.replay.run_diff import diff_json, diff_runs
-from ripieno.orchestrator.runs.replay.run_status import filter_runs, list_all_runs, rank_runs
 from tests.support.digits_runs import digits_spec, open_inline_pool
 
 

@@ -18,9 +18,9 @@ from ripieno.orchestrator.engine.journal.records import Ended, Record, Started
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import NoSuchRun, find_run
 from ripieno.orchestrator.errors import JournalDamaged
-from ripieno.orchestrator.runs.replay.run_status import list_all_runs, read_status
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome, save_outcome
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome, TimeSaved
+from ripieno.orchestrator.records.run_status import list_all_runs, read_status
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome, save_outcome
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome, TimeSaved
 
 
 def make(state: Path, run: str, *, started_s: float) -> Path:

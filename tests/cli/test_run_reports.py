@@ -14,8 +14,8 @@ from ripieno.orchestrator.cli import run_output_formatting
 from ripieno.orchestrator.cli.quorum_decision_report import HEADER, WIDTH, DecisionTable, group_rounds
 from ripieno.orchestrator.engine.core.messages import ClosedRound, Decision, DecisionRecord
 from ripieno.orchestrator.engine.storage.git_status import COMMIT_ENV
-from ripieno.orchestrator.runs.replay.run_status import Run
-from ripieno.orchestrator.runtime.summary.run_outcome_types import (
+from ripieno.orchestrator.records.run_status import Run
+from ripieno.orchestrator.records.summary.run_outcome_types import (
     MAX_WORKERS_SHOWN,
     Faults,
     Outcome,

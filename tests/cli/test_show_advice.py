@@ -7,7 +7,7 @@ import pytest
 from ripieno.orchestrator.cli.performance_advice import RunAdvice, render_advice
 from ripieno.orchestrator.cli.run_output_formatting import render_text
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency
-from ripieno.orchestrator.runs.statistics.time_breakdown import TimeBreakdown, TimeCategory, suggest_speedups
+from ripieno.orchestrator.records.statistics.time_breakdown import TimeBreakdown, TimeCategory, suggest_speedups
 from ripieno.orchestrator.spec import Spec
 from tests.support.recorded_events import make_spec, simulate_run
 

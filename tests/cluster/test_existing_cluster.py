@@ -15,8 +15,8 @@ from huggingface_hub import constants, snapshot_download
 from ripieno.orchestrator.engine.core.messages import EventBatch, Left, Result
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Resumed
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runs.replay.restore_backup import fetch_run
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from tests.support.autoscaling_cluster import autoscaling_cluster, node_type
 from tests.support.mlflow_server import MlflowServer
 from tests.support.remote_worker import wait_until

@@ -10,11 +10,11 @@ import pytest
 
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.errors import UnsupportedRelease
+from ripieno.orchestrator.records.stored_run_reader import read_run
 from ripieno.orchestrator.records.stored_specs import parse_stored, read_stored
 from ripieno.orchestrator.runs.lifecycle.existing_run_detection import SpecMismatch, find_existing_run
 from ripieno.orchestrator.runs.lifecycle.run_folder_creation import build_start_record, create_run_folder
 from ripieno.orchestrator.runs.preflight import check
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.search.federated.trial_parameters import build_federated_settings
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.spec.multi_stage_specs import resolve_stage

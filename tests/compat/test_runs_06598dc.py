@@ -11,8 +11,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from ripieno.orchestrator.runs.html_report.chart_data import read_history
-from ripieno.orchestrator.runs.replay.stored_run_reader import list_stage_folders, read_run
+from ripieno.orchestrator.records.statistics.run_history import read_history
+from ripieno.orchestrator.records.stored_run_reader import list_stage_folders, read_run
 from ripieno.orchestrator.spec.top_level_schema import BEHAVIOR
 from tests.compat.public_surface import invoke
 from tests.compat.stored_releases import FIRST, Unpack, list_interrupted, read_json

@@ -13,8 +13,8 @@ from safetensors.torch import load_file
 
 from ripieno.orchestrator.engine.core.messages import LEASE, EventBatch
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.records.stored_run_reader import Resubmission, read_run
 from ripieno.orchestrator.runs.client.controller_client import Client
-from ripieno.orchestrator.runs.replay.stored_run_reader import Resubmission, read_run
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 from tests.compat.stored_releases import EIGHTH, FIFTH, FOURTH, SEVENTH, SIXTH, list_interrupted
 from tests.compat.test_runs_replay_and_resume import BEHAVIORS, check_replay, has_exact_hashes

@@ -17,9 +17,9 @@ from msgspec import structs
 from ripieno.orchestrator.controller.engine_processes import LocalEngines
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.engine.core.messages import EventBatch
+from ripieno.orchestrator.records.stored_run_reader import list_stage_folders, read_run
 from ripieno.orchestrator.runs.client.run_status import Status
 from ripieno.orchestrator.runs.lifecycle.run_folder_creation import describe_this_machine
-from ripieno.orchestrator.runs.replay.stored_run_reader import list_stage_folders, read_run
 from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.spec.top_level_schema import BEHAVIOR

@@ -17,9 +17,9 @@ from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.replay.weight_verification import replay
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener
 from tests.support.resumable_scenario import append_torn_record
 

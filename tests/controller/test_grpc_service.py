@@ -27,13 +27,13 @@ from ripieno.orchestrator.controller.usage_and_quotas import Limits
 from ripieno.orchestrator.engine.core.messages import Actions, EventBatch, Row
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.user_code_archive import FolderTooLarge, pack_folder
+from ripieno.orchestrator.records.summary.run_outcome_file import save_outcome
 from ripieno.orchestrator.runs.client.controller_client import Client
 from ripieno.orchestrator.runs.client.credentials_file import FILE, VARIABLE, Access, ControllerUnreachable
 from ripieno.orchestrator.runs.client.errors import Refused
 from ripieno.orchestrator.runs.lifecycle.controller_heartbeat import send_heartbeats
 from ripieno.orchestrator.runs.lifecycle.stop_signal import NeverStop
 from ripieno.orchestrator.runtime.result_files.run_id_file import save_identity
-from ripieno.orchestrator.runtime.summary.run_outcome_file import save_outcome
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.protos import controller_pb2 as pb
 from tests.cli.test_run_listing import DONE, append, make, make_outcome

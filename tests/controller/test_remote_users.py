@@ -29,13 +29,13 @@ from ripieno.orchestrator.controller.run_submission import (
 from ripieno.orchestrator.engine.journal.records import Ended, Started
 from ripieno.orchestrator.engine.storage.git_status import COMMIT_ENV
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.records.stored_run_reader import read_run
+from ripieno.orchestrator.records.summary.model_hash_verification import hash_model_files
 from ripieno.orchestrator.runs.client.controller_client import Client, TransferFailed, receive_output
 from ripieno.orchestrator.runs.client.credentials_file import VARIABLE, Access, AccessFileInvalid
 from ripieno.orchestrator.runs.client.errors import NotSubmitted, Refused
 from ripieno.orchestrator.runs.client.grpc_connection import SERVER_NAME
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runtime.environment.secrets import SecretInvalid
-from ripieno.orchestrator.runtime.summary.model_hash_verification import hash_model_files
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.protos import controller_pb2 as pb
 from tests.cli.test_run_listing import append

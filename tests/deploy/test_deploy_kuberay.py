@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from benchmarks.testbed import Hosts
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from tests.support.containers import Container, locate_volume, skip_without
 from tests.support.deploy_image import DEPLOY
 from tests.support.deployed_controller import require_run_is_tracked, require_submitted_run_trains

@@ -14,7 +14,7 @@ import yaml
 from ray.autoscaler._private.util import prepare_config
 
 from benchmarks.testbed import Hosts
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from tests.support.containers import Container, skip_without
 from tests.support.deploy_image import DEPLOY, ROOT
 from tests.support.ray_environment import make_ray_home

@@ -11,7 +11,7 @@ from benchmarks.testbed import Hosts, find_missing_requirement
 from benchmarks.testbed.ray_cluster import ENVIRONMENT, ROOT
 from ripieno.orchestrator.engine.core.messages import HOST, EventBatch, Joined
 from ripieno.orchestrator.engine.journal.reader import JournalReader
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from tests.support.remote_worker import wait_until
 
 pytestmark = [

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 
 from ripieno.orchestrator.engine.core.messages import EventBatch, Result
 from ripieno.orchestrator.engine.journal.reader import JournalReader
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from tests.support import paced_task
 from tests.support.own_loops import plain_ddp
 from tests.support.ray_environment import make_ray_home

@@ -13,9 +13,9 @@ from torch import nn
 from ripieno.orchestrator.engine.core.messages import REMOTE, Actions, EventBatch, Joined, Work
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.replay.weight_verification import replay
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.spec import Spec
 from tests.support.digits_task import Digits

@@ -15,10 +15,10 @@ import torch
 import ripieno
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.errors import SpecInvalid
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.replay.weight_verification import replay
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from tests.federate.test_sites_e2e import SITES, kill, resume_to_the_end
 from tests.runs.test_kill_and_resume import RUN, until
 from tests.support.blocking_sites import BlockingSites

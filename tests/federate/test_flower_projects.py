@@ -19,9 +19,9 @@ from ripieno.cluster.forkserver import FORK_SERVER_ENV, ForkServer
 from ripieno.errors import SpecInvalid
 from ripieno.orchestrator.federate.flower.simulation import operations
 from ripieno.orchestrator.federate.flower.simulation.project_session import CLIENT_MODULE, SERVER_MODULE
+from ripieno.orchestrator.records.run_status import read_status
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight import check
-from ripieno.orchestrator.runs.replay.run_status import read_status
 from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.runtime.workers import isolated_process
 from ripieno.trainers.tasks.flower import app_project

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from tests.runs.test_kill_and_resume import PATIENCE_S, RUN, family, have_exited, require_ended_as_its_replay, until
 from tests.support.blocking_sites import BlockingSites
 from tests.support.faulty_tcp_proxy import Proxy

@@ -16,11 +16,11 @@ from torch.nn.functional import mse_loss
 from ripieno import load
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
 from ripieno.orchestrator.merge.merge_input_validation import ModelsNotMergeable
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.runtime.models.model_reference_resolution import SourceMissing, find_models
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.workers.worker_launch import OpenPool
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.trainers import Split, build_model, unflatten

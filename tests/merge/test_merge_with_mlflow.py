@@ -15,11 +15,11 @@ from mlflow import MlflowClient
 from mlflow.entities import DatasetInput
 from safetensors.torch import load_file
 
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.replay.mlflow_sync import sync_tracking
 from ripieno.orchestrator.runtime.models.model_reference_resolution import SourceMissing, find_models
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.trainers import Split
 from tests.support.digits_runs import open_inline_pool
 from tests.support.digits_task import Digits

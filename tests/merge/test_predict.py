@@ -11,6 +11,7 @@ from ripieno import Split
 from ripieno._shared.run_logging.data_files import WatchedFiles
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder, get_shared_memory_path
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.records.stored_run_reader import read_run
 from ripieno.orchestrator.runs.lifecycle.debug_run import check_for_debugging
 from ripieno.orchestrator.runs.lifecycle.existing_run_detection import SpecMismatch, find_existing_run
 from ripieno.orchestrator.runs.lifecycle.multi_stage_run import run_chain
@@ -18,7 +19,6 @@ from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.preflight.check_environment import check_splits
 from ripieno.orchestrator.runs.replay.artifact_download import download
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runs.replay.weight_verification import replay, replay_all
 from ripieno.orchestrator.runs.simulation import Assumptions, CannotSimulate, simulate_quorums
 from ripieno.orchestrator.runtime.models.previous_stage_artifacts import map_previous_files

@@ -10,9 +10,9 @@ import torch
 from safetensors.torch import load_file
 
 from ripieno import replay
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.preflight import check
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from tests.merge.test_merge_run import merge_spec, merged, table
 from tests.support.digits_runs import open_inline_pool
 

@@ -17,12 +17,12 @@ import torch
 
 from ripieno._shared.atomic_folder_write import UNFINISHED
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.lifecycle.run_plan_preview import plan_run
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.runtime.models.model_reference_resolution import SourceMissing, find_models
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.workers.worker_launch import OpenPool
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.trainers import encode

@@ -21,7 +21,7 @@ from sklearn.datasets import load_breast_cancer
 from ripieno import SearchResult
 from ripieno.orchestrator.controller.engine_processes import stop_local_engines
 from ripieno.orchestrator.controller.run_queue import Queue
-from ripieno.orchestrator.runs.replay.run_status import read_status
+from ripieno.orchestrator.records.run_status import read_status
 from ripieno.orchestrator.search.strategy.search_steering import STOPPED_BY_ORDER
 from tests.project.test_docs import EXAMPLES, MANUAL, PAGES, ROOT, blocks
 from tests.support.ray_environment import make_ray_home

@@ -9,7 +9,7 @@ from shutil import rmtree
 import pytest
 
 from ripieno.orchestrator.engine.journal.records import Resumed, Snapshot
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from tests.support.message_assertions import Mentions
 from tests.support.paced_jobs import Machine, finish, wait_for
 from tests.support.s3_server import s3_server

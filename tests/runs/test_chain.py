@@ -9,13 +9,13 @@ import pytest
 from safetensors.torch import load_file
 
 from ripieno.orchestrator.errors import RunExists
+from ripieno.orchestrator.records.stored_run_reader import list_stage_folders, read_run
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.multi_stage_run import resume_chain, run_chain
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight import check
-from ripieno.orchestrator.runs.replay.stored_run_reader import list_stage_folders, read_run
 from ripieno.orchestrator.runs.replay.weight_verification import replay
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
 from tests.cli.test_commands import ripieno

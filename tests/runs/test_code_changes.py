@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
+from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from structlog.testing import capture_logs
 
-from ripieno.orchestrator.engine.core.messages import Decision, EventBatch, Evidence, Work, WorkerAvailability
+from ripieno.orchestrator.engine.core.messages import ClosedRound, Decision, DecisionRecord, EventBatch, Evidence
 from ripieno.orchestrator.engine.journal import snapshots
-from ripieno.orchestrator.engine.journal.code_version import CodeVersion, get_code_version
+from ripieno.orchestrator.engine.journal.code_version import get_code_version
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Resumed, Snapshot, Started
-from ripieno.orchestrator.errors import DataChanged, DecisionMismatch
+from ripieno.orchestrator.errors import DataChanged, DecisionMismatch, UnsupportedRelease
+from ripieno.orchestrator.records.statistics.run_history import read_history
+from ripieno.orchestrator.records.stored_outcomes import read_decisions
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle import run_folder_creation as record
 from ripieno.orchestrator.runs.lifecycle import run_lifecycle
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
-from ripieno.orchestrator.runs.replay.journal_replay import replay_decisions
 from ripieno.orchestrator.runs.replay.weight_verification import replay
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Static
 from ripieno.orchestrator.train.strategy.sync_training import SyncTraining
@@ -29,7 +32,7 @@ from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 pytestmark = pytest.mark.integration
 
 
-OLD = CodeVersion("0.0.9", "0" * 64, get_code_version().computes)
+OLD = get_code_version()._replace(decides="0" * 64)
 QUORUM = {"static": {"k": 3}}
 
 
@@ -46,7 +49,7 @@ def stopped(state: Path, batches: int = 20) -> Outcome:
 
 @pytest.fixture
 def old_code(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
-    """Until undone, new runs are recorded as written by another version of Ripieno."""
+    """Until undone, new runs are recorded as written by an edited Ripieno."""
     with monkeypatch.context() as patch:
         for module in (record, run_lifecycle, snapshots):
             patch.setattr(module, "get_code_version", lambda: OLD)
@@ -63,52 +66,61 @@ def test_every_record_names_the_ripieno_version_that_wrote_it(tmp_path: Path) ->
     assert all(batch.decisions for batch in [record for record in records if isinstance(record, EventBatch)][-10:])
 
 
-def test_a_resume_with_diverging_decisions_is_refused_and_names_both_versions(
-    tmp_path: Path, old_code: pytest.MonkeyPatch, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_stopped_run_continues_with_the_rules_of_the_installed_code(tmp_path, old_code, monkeypatch):
     run = stopped(tmp_path)
     old_code.undo()
-    before = list(JournalReader(run.folder / "journal").records())
-    with monkeypatch.context() as otherwise:
-        otherwise.setattr(Static, "decide", other_decision)
-        with pytest.raises(DecisionMismatch) as refused:
-            resume(run.folder, open_pool=open_inline_pool)
-        assert refused.value.exit_code == 2
-        assert str(OLD) in str(refused.value)
-        assert str(get_code_version()) in str(refused.value)
-    assert list(JournalReader(run.folder / "journal").records()) == before
-    assert resume(run.folder, open_pool=open_inline_pool).outcome == "done"
-
-
-@pytest.mark.parametrize("snapshot", [True, False], ids=["stopped", "killed before its first snapshot"])
-def test_decisions_since_the_last_snapshot_are_compared_too(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, snapshot: bool
-) -> None:
-    run = stopped(tmp_path)
-    if not snapshot:
-        for file in (run.folder / "snapshots").iterdir():
-            file.unlink()
     monkeypatch.setattr(Static, "decide", other_decision)
-    if snapshot:  # same code, so earlier decisions are trusted
-        assert resume(run.folder, open_pool=open_inline_pool).outcome == "done"
-    else:
-        with pytest.raises(DecisionMismatch):
-            resume(run.folder, open_pool=open_inline_pool)
+    assert resume(run.folder, open_pool=open_inline_pool).outcome == "done"
+    waited = [item.wait_for for item in read_decisions(run.folder) if isinstance(item, ClosedRound)]
+    assert (waited[0], waited[-1]) == (3, 1)
 
 
-def test_a_changed_work_request_counts_as_a_changed_decision(
-    tmp_path: Path, old_code: pytest.MonkeyPatch, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_journal_that_the_same_code_cannot_replay_is_refused(tmp_path, monkeypatch):
     run = stopped(tmp_path)
-    old_code.undo()
-    original_ask = SyncTraining.ask
-
-    def other_work(self: SyncTraining, idle: WorkerAvailability) -> Sequence[Work]:
-        return [work._replace(params={**work.params, "new": 1}) for work in original_ask(self, idle)]
-
-    monkeypatch.setattr(SyncTraining, "ask", other_work)
+    for file in (run.folder / "snapshots").iterdir():
+        file.unlink()
+    monkeypatch.setattr(Static, "decide", other_decision)
     with pytest.raises(DecisionMismatch):
         resume(run.folder, open_pool=open_inline_pool)
+
+
+def request_other_work(self, idle, ask=SyncTraining.ask):
+    return [work._replace(params={**work.params, "new": 1}) for work in ask(self, idle)]
+
+
+def kill_after(batches):
+    counter = count(1)
+
+    def observe(batch, actions):
+        if next(counter) == batches:
+            raise KeyboardInterrupt
+
+    return SimpleNamespace(observe=observe)
+
+
+@pytest.mark.parametrize("has_snapshot", [True, False])
+@pytest.mark.parametrize("change", [(Static, "decide", other_decision), (SyncTraining, "ask", request_other_work)])
+def test_code_that_decides_differently_repeats_the_work_after_the_newest_snapshot(
+    tmp_path, old_code, monkeypatch, change, has_snapshot
+):
+    run = stopped(tmp_path)
+    kept = run.rounds * has_snapshot
+    with pytest.raises(KeyboardInterrupt):
+        resume(run.folder, open_pool=open_inline_pool, observers=[kill_after(25)])
+    for file in () if has_snapshot else (run.folder / "snapshots").iterdir():
+        file.unlink()
+    killed_at = read_history(run.folder).observer.summary.rounds
+    assert killed_at > run.rounds
+    old_code.undo()
+    monkeypatch.setattr(*change)
+    with capture_logs() as logs, pytest.raises(KeyboardInterrupt):
+        resume(run.folder, open_pool=open_inline_pool, observers=[kill_after(25)])
+    with capture_logs() as later_logs:
+        done = resume(run.folder, open_pool=open_inline_pool)
+    repeated = [line["steps"] for line in (*logs, *later_logs) if line["event"] == "resumed_from_snapshot"]
+    assert repeated == [killed_at - kept]
+    steps = [item.round for item in read_decisions(run.folder) if isinstance(item, ClosedRound)]
+    assert (done.outcome, len(steps), steps) == ("done", done.rounds, sorted(set(steps)))
 
 
 def test_a_run_resumes_if_only_explanations_changed(
@@ -138,8 +150,17 @@ def test_a_replay_that_differs_names_the_code_that_it_needs(
     again = replay(run.folder)
     assert not again.same
     assert str(OLD) in again.needs[0]
-    with pytest.raises(DecisionMismatch, match="0\\.0\\.9"):
-        list(replay_decisions(run.folder))
+    reasons = {item.decision.why for item in read_decisions(run.folder) if isinstance(item, DecisionRecord)}
+    assert reasons
+    assert "another mind" not in reasons
+
+
+def test_the_replay_of_another_release_names_it(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(record, "get_code_version", lambda: OLD._replace(version="0.0.9"))
+        run = stopped(tmp_path)
+    with pytest.raises(UnsupportedRelease, match=r"0\.0\.9"):
+        replay(run.folder)
 
 
 TASK = """

@@ -11,12 +11,12 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, Subset
 
 from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
-from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.records.statistics.run_history import read_history
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runs.lifecycle.multi_stage_run import resume_chain, run_chain
-from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start, summarize_journal
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.replay.weight_verification import replay
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.spec import Spec
 from ripieno.trainers import Split
 from tests.runs.test_chain import Stages
@@ -115,7 +115,7 @@ def test_a_run_that_failed_midway_resumes_once_the_cause_is_fixed(tmp_path: Path
     assert done.done == whole.done
     assert load_outcome(done.folder) == done
     assert replay(done.folder).same
-    summary = summarize_journal(make_spec("train", tmp_path), JournalReader(done.folder / "journal").records())
+    summary = read_history(done.folder).observer.summary
     assert not summary.failovers.engine_s  # the engine failed; it was not killed
     assert resume(done.folder, open_pool=open_inline_pool) == done
 

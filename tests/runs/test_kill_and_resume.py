@@ -20,10 +20,10 @@ from ripieno.orchestrator.engine.core.messages import EventBatch, Result
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder, get_shared_memory_path
 from ripieno.orchestrator.errors import JournalDamaged
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.replay.weight_verification import replay
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from tests.support.digits_runs import open_inline_pool
 from tests.support.forked_command import Command
 from tests.support.throttled_task import PACE

@@ -11,10 +11,10 @@ import pytest
 
 from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
 from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.lifecycle.stop_signal import NeverStop
 from ripieno.orchestrator.runs.lr_range_test import FACTOR, LOW, CurveRecorder, RangeTestUnsupported, range_test
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import Spec
 from ripieno.trainers.training.lr_range_test_curve import RangeCurve
 from tests.support.digits_runs import digits_spec, open_inline_pool

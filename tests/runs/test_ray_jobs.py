@@ -15,8 +15,8 @@ from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.launchers import RayJobs
 from ripieno.orchestrator.controller.engine_processes import Engines, RayJobEngines
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from tests.contract.test_engine_launchers import EnginesContract
 from tests.runs.test_kill_and_resume import RUN, have_exited, require_ended_as_its_replay, results, ripieno, until
 from tests.support.digits_runs import open_inline_pool

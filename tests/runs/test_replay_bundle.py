@@ -12,10 +12,10 @@ from shutil import rmtree
 import pytest
 
 from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.replay.run_archive import NotABundle, open_bundle, write_bundle
 from ripieno.orchestrator.runs.replay.weight_verification import replay_all
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from tests.support.digits_runs import digits_spec, open_inline_pool
 
 pytestmark = pytest.mark.integration

@@ -16,16 +16,16 @@ from torch import nn
 from torch.nn import functional
 
 from ripieno.orchestrator.cli.run_output_formatting import render_outcome
-from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.records.statistics.run_history import read_history
+from ripieno.orchestrator.records.statistics.time_saved import estimate_time_saved
+from ripieno.orchestrator.records.stored_run_reader import read_run
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.multi_stage_run import run_chain
-from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start, summarize_journal
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.replay.journal_replay import replay_actions
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runs.state_machine_factory import build_core
-from ripieno.orchestrator.runs.statistics.time_saved import estimate_time_saved
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.text_formatting import format_progress
 from ripieno.trainers import Split, build_model
@@ -125,7 +125,7 @@ def test_reported_metrics_are_those_of_the_saved_model(tmp_path: Path, name: str
     spec = make_spec(name, tmp_path)
     outcome = start(spec, open_pool=open_inline_pool)
     require_metrics_of_saved_model(outcome)
-    journalled = summarize_journal(spec, JournalReader(outcome.folder / "journal").records())
+    journalled = read_history(outcome.folder).observer.summary
     assert (outcome.rounds, outcome.elapsed_s, outcome.time_saved) == (
         journalled.rounds,
         journalled.elapsed_s,

@@ -22,9 +22,10 @@ from ripieno.orchestrator.engine.storage.run_folder import get_shared_memory_pat
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
 from ripieno.orchestrator.errors import CopyConflict, JournalDamaged, RunExists, RunExistsInStorage, ValueStoreFull
+from ripieno.orchestrator.records.stored_outcomes import read_decisions
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight import check
-from ripieno.orchestrator.runs.replay.journal_replay import ReplayCheck, replay_decisions
+from ripieno.orchestrator.runs.replay.journal_replay import ReplayCheck
 from ripieno.orchestrator.runs.replay.restore_backup import fetch_run
 from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.runs.state_machine_factory import build_core
@@ -100,7 +101,7 @@ def test_equal_specs_and_seeds_give_equal_runs(tmp_path: Path) -> None:
         for name in ("one", "other")
     )
     assert one.weights_sha256 == other.weights_sha256
-    assert list(replay_decisions(one.folder)) == list(replay_decisions(other.folder))
+    assert list(read_decisions(one.folder)) == list(read_decisions(other.folder))
 
 
 def test_a_run_writes_its_model_and_journal_and_frees_shared_memory(tmp_path: Path) -> None:
@@ -355,7 +356,7 @@ def test_an_interrupted_restore_leaves_nothing_and_can_be_repeated(tmp_path: Pat
 
 def test_decisions_record_the_quorum_size_and_reason(tmp_path: Path) -> None:
     outcome = start(digits_spec(tmp_path, quorum="dynamic"), open_pool=make_virtual_opener())
-    decided = [record for record in replay_decisions(outcome.folder) if isinstance(record, DecisionRecord)]
+    decided = [record for record in read_decisions(outcome.folder) if isinstance(record, DecisionRecord)]
     assert decided[-1].decision.wait_for <= 3  # the fourth is five times slower
     assert all(record.decision.why for record in decided)
     assert outcome.time_saved is not None

@@ -7,8 +7,8 @@ import pytest
 import yaml
 
 from ripieno.orchestrator.engine.journal.records import Resumed
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.records.stored_run_reader import read_run
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from tests.support import standin
 from tests.support.device_tasks import KILL_ENGINE, LOG
 from tests.support.ray_cluster import NODE, start_ray_cluster

@@ -10,10 +10,10 @@ from typing import TypeAlias
 import pytest
 
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.records.run_status import list_all_runs
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
-from ripieno.orchestrator.runs.replay.run_status import list_all_runs
 from ripieno.orchestrator.runs.replay.weight_verification import replay
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 
 pytestmark = pytest.mark.integration

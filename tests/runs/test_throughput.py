@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ripieno.orchestrator.engine.core.messages import Actions, ClosedRound, EventBatch, Result, Row
-from ripieno.orchestrator.runs.statistics.run_statistics import Throughput
+from ripieno.orchestrator.records.statistics.run_statistics import Throughput
 
 
 def prepared(worker: str, **effort: float) -> Result:

@@ -10,7 +10,7 @@ import transformers
 import yaml
 
 from benchmarks.peak_memory import llama
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from tests.support import standin
 from tests.support.measured_llama import PEAKS
 

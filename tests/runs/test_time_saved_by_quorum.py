@@ -16,9 +16,9 @@ from ripieno.orchestrator.engine.core.messages import (
     Work,
 )
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.runs.statistics.run_statistics import Summary
-from ripieno.orchestrator.runs.statistics.time_saved import FullQuorumEstimate, estimate_time_saved
-from ripieno.orchestrator.runtime.summary.worker_timings import Timings
+from ripieno.orchestrator.records.statistics.run_statistics import Summary
+from ripieno.orchestrator.records.statistics.time_saved import FullQuorumEstimate, estimate_time_saved
+from ripieno.orchestrator.records.summary.worker_timings import Timings
 from ripieno.orchestrator.spec import Spec
 from tests.support.recorded_events import make_spec, simulate_run
 

@@ -19,9 +19,9 @@ from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.runtime_environment import set_variables
 from ripieno.orchestrator.engine.storage.code_copies import copy_folders, write_scratch_copy
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.replay.restore_backup import fetch_run
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runtime.user_code.kept_code import use_copy
 from ripieno.orchestrator.search.trials.function_process import FunctionProcess
 from ripieno.orchestrator.search.trials.objective_loading import FunctionSource

@@ -13,8 +13,8 @@ from safetensors.torch import save_file
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.journal.records import Ended, Started
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.records.summary.model_hash_verification import hash_model_files
 from ripieno.orchestrator.runtime.models.model_reference_resolution import SourceMissing, find_model_file, find_models
-from ripieno.orchestrator.runtime.summary.model_hash_verification import hash_model_files
 from ripieno.trainers.weights.model_description import ARGUMENTS, TASK
 from tests.support.model_files import load_model_tensors
 

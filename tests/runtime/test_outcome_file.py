@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome, save_outcome
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Faults, Outcome
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome, save_outcome
+from ripieno.orchestrator.records.summary.run_outcome_types import Faults, Outcome
 
 pytestmark = pytest.mark.integration
 

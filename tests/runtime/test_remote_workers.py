@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks.testbed import Hosts, find_missing_requirement, format_address
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runs.replay.weight_verification import replay
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from tests.support.chaos.fault_injection import count_departures, count_joins, count_results
 from tests.support.chaos.faulty_run import FaultyRun
 from tests.support.forked_command import Command

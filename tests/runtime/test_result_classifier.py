@@ -23,10 +23,10 @@ from ripieno.orchestrator.engine.core.messages import (
     Work,
     WorkResult,
 )
-from ripieno.orchestrator.engine.journal.records import Resumed, Snapshot
-from ripieno.orchestrator.runs.statistics.run_statistics import Failovers, Summary
-from ripieno.orchestrator.runtime.summary.late_worker_results import ResultClassifier, Verdict, compute_quantiles
-from tests.support.tracked_runs import closed_round, started, training
+from ripieno.orchestrator.engine.outcomes.outcome_records import EngineStart
+from ripieno.orchestrator.records.statistics.run_statistics import Failovers, Summary
+from ripieno.orchestrator.records.summary.late_worker_results import ResultClassifier, Verdict, compute_quantiles
+from tests.support.tracked_runs import closed_round, training
 
 NOTHING = Actions((), ())
 histories = st.builds(training, st.integers(0, 5), st.booleans())
@@ -164,11 +164,10 @@ def test_a_killed_engine_recovers_when_a_round_closes_and_a_stopped_one_is_no_fa
 ) -> None:
     """The engine and its workers are killed 10 s after the start, and resumed 15 s later."""
     failovers, classifier = Failovers(), ResultClassifier()
-    failovers.observe_record(started())  # 22:13:20
+    failovers.observe_start(EngineStart(0, "2023-11-14T22:13:20+00:00"))
     seen(failovers, classifier, EventBatch(0.0, (Joined("worker-0"),)), NOTHING)
     seen(failovers, classifier, EventBatch(10.0, ()), NOTHING)
-    failovers.observe_record(Snapshot(2 if stopped else 1, "1", ""))
-    failovers.observe_record(Resumed(2, {}, "2023-11-14T22:13:45+00:00"))
+    failovers.observe_start(EngineStart(2, "2023-11-14T22:13:45+00:00", follows_kill=not stopped))
     seen(failovers, classifier, EventBatch(10.0, (Left("worker-0", Cause.PREEMPTED),)), NOTHING)
     seen(failovers, classifier, EventBatch(13.0, (Joined("worker-0"),)), NOTHING)
     seen(failovers, classifier, *answered(1, 15.0, closed_round(1, 0.0, 15.0)))

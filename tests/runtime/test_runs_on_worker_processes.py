@@ -25,9 +25,9 @@ from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Snapshot, Started
 from ripieno.orchestrator.engine.storage.file_store import Storage
 from ripieno.orchestrator.engine.storage.run_folder import get_shared_memory_path
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.replay.weight_verification import replay
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.workers.worker_launch import OpenPool, open_remote_pool
 from ripieno.orchestrator.runtime.workers.worker_main_loop import WorkerSettings
 from ripieno.orchestrator.spec import Spec, Times

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from ripieno.cluster.worker_connections import SessionCredentials
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.multi_stage_run import resume_chain, run_chain
 from ripieno.orchestrator.runs.lifecycle.run_folder_creation import build_start_record
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.replay.weight_verification import replay
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.workers.python_hash_seed import HASH_SEED
 from ripieno.orchestrator.runtime.workers.worker_launch import describe_members
 from ripieno.orchestrator.runtime.workers.worker_main_loop import prepare

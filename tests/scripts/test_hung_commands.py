@@ -6,8 +6,8 @@ import signal
 
 import pytest
 
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runs.replay.weight_verification import replay
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from tests.scripts.test_command_runs import run
 from tests.support.forked_command import start_command
 from tests.support.remote_worker import wait_until

@@ -12,7 +12,7 @@ import pytest
 from mlflow import MlflowClient
 
 from ripieno.orchestrator.controller.run_queue import Queue
-from ripieno.orchestrator.runs.replay.run_status import read_status
+from ripieno.orchestrator.records.run_status import read_status
 from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.scripts.launch.node_processes import find_free_port
 from tests.project.test_docs import ROOT, blocks

@@ -12,8 +12,8 @@ from torch.utils.data import DataLoader
 
 from ripieno.distributed import balance, check_rebatch
 from ripieno.errors import LoopError
+from ripieno.orchestrator.records.statistics.waiting_causes import RankStep
 from ripieno.orchestrator.scripts.balancing.time_report import TimeReport
-from ripieno.orchestrator.train.balancing.waiting_causes import RankStep
 from tests.project.test_docs import ROOT, blocks
 from tests.support.own_loops import accept_loss
 

@@ -10,8 +10,8 @@ import pytest
 import ripieno
 from benchmarks.testbed import Hosts, find_missing_requirement
 from benchmarks.testbed.ray_cluster import ROOT, RayCluster
+from ripieno.orchestrator.records.stored_run_reader import read_run
 from ripieno.orchestrator.runs.replay.journal_replay import ReplayCheck
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 from tests.search.test_objective_processes import DISTRIBUTED
 from tests.support.search_objectives import compute_loss, descend, read_notes

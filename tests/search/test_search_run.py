@@ -14,16 +14,16 @@ from ripieno.orchestrator.engine.spaces.trial_score import compute_pareto_front
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.records.stored_run_reader import read_run
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.checkpoint_writing import ModelWriter
 from ripieno.orchestrator.runs.lifecycle.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.replay.journal_replay import ReplayCheck
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.runs.verb_registry import FinishedRun, get_verb
 from ripieno.orchestrator.runtime.models.model_reference_resolution import SourceMissing, find_models
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.spec import Spec
 from ripieno.trainers import Split

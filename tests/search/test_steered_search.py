@@ -12,7 +12,7 @@ import ripieno
 from ripieno.errors import OrderRefused
 from ripieno.orchestrator.controller.engine_processes import stop_local_engines
 from ripieno.orchestrator.controller.run_queue import Queue
-from ripieno.orchestrator.runs.replay.run_status import read_status
+from ripieno.orchestrator.records.run_status import read_status
 from tests.support.forked_command import Command, start_command
 from tests.support.remote_worker import wait_until
 

@@ -19,15 +19,20 @@ import ripieno
 from ripieno import SearchResult, tune
 from ripieno.errors import BadInput, RunFailed
 from ripieno.orchestrator.cli.run_inspection_commands import show
-from ripieno.orchestrator.engine.storage import trial_log
+from ripieno.orchestrator.engine.outcomes import outcome_log
+from ripieno.orchestrator.engine.outcomes.outcome_log import list_parts
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
-from ripieno.orchestrator.runs.lifecycle import existing_run_detection, run_lifecycle, trial_publishing
+from ripieno.orchestrator.records.statistics.run_history import read_history
+from ripieno.orchestrator.records.stored_run_reader import read_run
+from ripieno.orchestrator.records.stored_trials import read_search_spec, read_stored_trials
+from ripieno.orchestrator.runs.lifecycle import existing_run_detection, run_lifecycle
+from ripieno.orchestrator.runs.replay.journal_replay import restore_stored_core
 from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.runtime.models import trial_checkpoints
 from ripieno.orchestrator.runtime.models.model_reference_resolution import find_models
-from ripieno.orchestrator.runtime.models.stored_trials import read_search_spec, read_stored_trials
+from ripieno.orchestrator.search.trial_updates import TrialChanges
 from ripieno.orchestrator.search.trials.search_trial_worker import make_debug_executor
 from ripieno.orchestrator.spec import Spec
 from tests.merge.test_merge_searches import (
@@ -124,21 +129,35 @@ def test_a_running_search_is_shown_read_and_merged(capsys, monkeypatch):
     assert (result.is_partial, result.best_config) == (False, {"width": 9})
 
 
-@pytest.mark.parametrize("fault", ["torn", "missing", *soak_only("damaged", "no plug-in")])
+@pytest.mark.parametrize("fault", ["torn", *soak_only("no plug-in")])
 def test_a_killed_search_is_read(fault, monkeypatch):
-    monkeypatch.setattr(trial_log, "SLACK_BYTES", 0)
+    monkeypatch.setattr(outcome_log, "PART_BYTES", 1000)
     start_and_kill(make_spec(keep_journal="since_snapshot", times={"snapshot_s": 0.001}))
-    data = FILES.trial_log.read_bytes()
     if fault == "torn":
-        FILES.trial_log.write_bytes(data + data[len(trial_log.MAGIC) :][:30])
-    elif fault == "damaged":
-        FILES.trial_log.write_bytes(data.replace(b"width", b"depth"))
-    elif fault == "missing":
-        FILES.trial_log.unlink()
+        last = list_parts(FILES.outcomes)[-1].path
+        last.write_bytes(last.read_bytes() + b"\x30\0\0\0\x12")
     else:
         FILES.spec.write_text(FILES.spec.read_text().replace('"random"', '"uninstalled"'))
         monkeypatch.delattr("ripieno.orchestrator.runs.replay.journal_replay.build_core")
     check_three_trials()
+
+
+@pytest.mark.parametrize("fault", ["damaged", "missing"])
+def test_trials_that_cannot_be_read_are_named_and_a_resume_writes_them_again(fault, capsys):
+    start_and_kill(make_spec())
+    if fault == "damaged":
+        (part,) = list_parts(FILES.outcomes)
+        data = part.path.read_bytes()
+        part.path.write_bytes(data[:70] + bytes([data[70] ^ 1]) + data[71:])
+    else:
+        shutil.rmtree(FILES.outcomes)
+    show("first")
+    assert "outcomes" in capsys.readouterr().out
+    with pytest.raises(BadInput, match="outcomes"):
+        trial_checkpoints.list_best_trials(FILES, 2, so_far=True)
+    run_lifecycle.resume(FILES.path, open_pool=open_pool, stop=StopAfter(0))
+    assert [trial.config["width"] for trial in trial_checkpoints.list_best_trials(FILES, 2, so_far=True)] == [7, 5]
+    assert read_history(FILES.path).problems == []
 
 
 @pytest.mark.parametrize("key", ["extends", *soak_only("start_from")])
@@ -179,12 +198,11 @@ def test_a_checkpoint_that_is_freed_while_a_merge_reads_is_retried_or_named(monk
 
 
 @pytest.mark.soak
-def test_a_search_continues_when_its_trials_cannot_be_published(monkeypatch):
-    monkeypatch.setattr(trial_publishing, "RETRY_S", 0)
-    faults = [after(1, FILES.trial_log.unlink), after(3, crash)]
+def test_a_search_continues_when_its_log_is_deleted():
+    faults = [after(1, partial(shutil.rmtree, FILES.outcomes)), after(3, crash)]
     with pytest.raises(Crash):
         run_lifecycle.start(make_spec(), open_pool=open_pool, name="first", observers=faults)
-    assert len(trial_log.read_trial_log(FILES.trial_log).rows) == 4
+    assert len(read_stored_trials(FILES).rows) == 4
 
 
 @pytest.mark.parametrize("method", soak_only("asha", "pbt", "successive_halving"))
@@ -192,11 +210,9 @@ def test_the_published_trials_of_a_task_equal_a_replay_after_every_batch(method,
     monkeypatch.setattr("ripieno.orchestrator.search.trial_updates.REFRESH_S", 1e-9)
 
     def compare(batch, actions):
-        published = read_stored_trials(FILES).table.to_pylist()
-        FILES.trial_log.rename("away")
-        replayed = read_stored_trials(FILES).table.to_pylist()
-        Path("away").rename(FILES.trial_log)
-        assert published == replayed
+        published, replayed = read_stored_trials(FILES), read_stored_trials(FILES)
+        replayed._read = TrialChanges(spec, restore_stored_core(read_run(FILES.path)).strategy).describe_all(), []
+        assert published.table.to_pylist() == replayed.table.to_pylist()
 
     spec = search_spec(FILES.state, method)
     watching = [SimpleNamespace(observe=compare)]
@@ -261,7 +277,7 @@ def test_an_experiment_is_read_with_or_without_the_classes_in_its_configs(tmp_pa
         with pytest.warns(UserWarning, match="1 trials failed"):
             tuner.fit()
         if not is_published:
-            RunFolder(ripieno.runs(state="search")[0].folder).trial_log.unlink()
+            shutil.rmtree(RunFolder(ripieno.runs(state="search")[0].folder).outcomes)
         del sys.modules["own_classes"]
         assert tuner.get_results()[1].config["net"] is sys.modules["own_classes"].Net
         assert isinstance(tuner.get_results()[0].error, sys.modules["own_classes"].Diverged)
@@ -282,7 +298,7 @@ def test_an_experiment_that_was_killed_after_its_last_trial_has_all_results(obse
     with pytest.raises(Crash):
         make_tuner(descend, {"lr": tune.grid_search([0.1, 0.2])}).fit()
     files = RunFolder(ripieno.runs(state="search")[0].folder)
-    files.trial_log.unlink()
+    shutil.rmtree(files.outcomes)
     tune.Tuner.restore("search").fit()
     assert [trial.config for trial in trial_checkpoints.list_best_trials(files, 2)] == [{"lr": 0.2}, {"lr": 0.1}]
 

@@ -49,8 +49,8 @@ def load_logged(outcome):
 def write_logged(outcome):
     from mlflow.entities import LoggedModel, LoggedModelStatus
 
+    from ripieno.orchestrator.records.stored_run_reader import read_run
     from ripieno.orchestrator.runs.lifecycle.run_folder_creation import get_model_files
-    from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
     from ripieno.orchestrator.tracking.flavor_selection import write_flavor
 
     stored, folder = read_run(outcome.model_file.parent), Path(f"logged-{outcome.run}").absolute()

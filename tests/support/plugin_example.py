@@ -9,9 +9,9 @@ from typing import Any
 
 from ripieno import simulate
 from ripieno.orchestrator.engine.core.messages import DecisionRecord
+from ripieno.orchestrator.records.stored_outcomes import read_decisions
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.preflight import check
-from ripieno.orchestrator.runs.replay.journal_replay import replay_decisions
 from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from tests.support.digits_runs import digits_spec, make_virtual_opener
@@ -45,7 +45,7 @@ def main(folder: Path) -> dict[str, Any]:
     specs = {verb: Spec.model_validate({**settings, verb: section}) for verb, section in SECTIONS.items()}
     ran = {verb: start(spec, open_pool=make_virtual_opener()) for verb, spec in specs.items()}
     decided = {
-        verb: [one.decision for one in replay_decisions(ran[verb].folder) if isinstance(one, DecisionRecord)]
+        verb: [one.decision for one in read_decisions(ran[verb].folder) if isinstance(one, DecisionRecord)]
         for verb in ("train", "federate")
     }
     simulated = simulate(specs["train"], latency="constant", step_seconds=0.1)

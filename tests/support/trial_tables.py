@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.orchestrator.runtime.models.stored_trials import StoredTrials, read_search_spec, read_stored_trials
+from ripieno.orchestrator.records.stored_trials import StoredTrials, read_search_spec, read_stored_trials
 from ripieno.orchestrator.search.earlier_search import parse_trials
 from ripieno.orchestrator.search.trial_updates import TrialChanges
 

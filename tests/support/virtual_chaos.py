@@ -18,8 +18,8 @@ from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Record
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
 from ripieno.orchestrator.errors import JournalHeld
-from ripieno.orchestrator.runs.statistics.run_statistics import Summary
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Faults as Reported
+from ripieno.orchestrator.records.statistics.run_statistics import Summary
+from ripieno.orchestrator.records.summary.run_outcome_types import Faults as Reported
 from tests.support.failing_mlflow_writers import start_failing_trackers
 from tests.support.faults import Fault
 from tests.support.resumable_scenario import RUN, CrashInjector, Scenario, replay_outcome, run_to_end

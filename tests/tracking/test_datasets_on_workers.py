@@ -9,9 +9,9 @@ import pytest
 from ripieno._shared.run_logging.data_files import WatchedFiles
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.orchestrator.errors import DataChanged
+from ripieno.orchestrator.records.stored_run_reader import read_run
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight import check
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runtime.result_files.final_results_payload import FinalRecord
 from ripieno.orchestrator.runtime.workers import ray_prestart, temporary_worker
 from ripieno.orchestrator.runtime.workers.resource_reservations import NODES_VARIABLE

@@ -15,7 +15,7 @@ from ripieno.orchestrator.engine.core.messages import (
     Work,
     WorkResult,
 )
-from ripieno.orchestrator.runs.statistics.run_statistics import Summary
+from ripieno.orchestrator.records.statistics.run_statistics import Summary
 from ripieno.orchestrator.tracking.metrics_from_events import FIRST_ROUNDS, RECORD_EVERY_S, EntrySampler
 from tests.support.tracked_runs import History, closed_round, expected_points, training
 

@@ -11,10 +11,10 @@ from torch import nn
 
 from ripieno import Split, Task
 from ripieno.data import digits
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.multi_stage_run import run_chain
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.preflight import check
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import Spec
 from tests.support.digits_runs import open_inline_pool
 

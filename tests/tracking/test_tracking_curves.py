@@ -9,10 +9,10 @@ import pytest
 from mlflow import MlflowClient
 
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.records.stored_trials import read_stored_trials
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
 from ripieno.orchestrator.runs.replay.mlflow_sync import sync_tracking
-from ripieno.orchestrator.runtime.models.stored_trials import read_stored_trials
 from ripieno.orchestrator.tracking import ChildRun
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.tracking.trial_backlog import TrialBacklog

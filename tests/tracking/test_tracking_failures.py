@@ -20,9 +20,9 @@ from typer.testing import CliRunner
 
 import ripieno
 from ripieno.orchestrator.cli import app
+from ripieno.orchestrator.records.run_status import read_status
 from ripieno.orchestrator.runs.lifecycle import run_lifecycle
 from ripieno.orchestrator.runs.lifecycle.multi_stage_run import resume_chain, run_chain
-from ripieno.orchestrator.runs.replay.run_status import read_status
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking import mlflow_writer_connection
 from ripieno.orchestrator.tracking.access_problems import TrackingRefused

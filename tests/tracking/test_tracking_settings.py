@@ -16,12 +16,12 @@ from typer.testing import CliRunner
 
 from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.engine.storage.mlflow_uris import choose_registry
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runs.client.submission import draft_runs, prepare_submission
 from ripieno.orchestrator.runs.location.decision import choose_location
 from ripieno.orchestrator.runs.location.entry_points import RUN_SPEC, STORED_RUN, Call
 from ripieno.orchestrator.runtime.models.model_reference_resolution import SourceMissing, find_models
 from ripieno.orchestrator.runtime.result_files.run_id_file import load_identity
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking.access_problems import TrackingRefused
 from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking

@@ -15,9 +15,9 @@ import ripieno
 from ripieno.cluster.text_sanitizing import SECRETS_ENV
 from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.engine.core.messages import EventBatch
+from ripieno.orchestrator.records.stored_run_reader import read_run
 from ripieno.orchestrator.runs.lifecycle import run_lifecycle
 from ripieno.orchestrator.runs.preflight import check
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.spec import SpecInvalid
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool
 from tests.support.forked_command import start_command

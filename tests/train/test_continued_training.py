@@ -12,11 +12,11 @@ from torch import nn
 from torch.utils.data import Dataset, TensorDataset, random_split
 
 from ripieno import Split, Task
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.preflight.check_environment import check_splits
 from ripieno.orchestrator.runs.preflight.validate_spec import check
 from ripieno.orchestrator.runs.replay.weight_verification import replay
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import Spec, Train
 from ripieno.orchestrator.spec.validation_errors import SpecInvalid
 from tests.support.digits_runs import open_inline_pool

@@ -13,9 +13,9 @@ from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.engine.core.engine_interfaces import Pool
 from ripieno.orchestrator.engine.core.messages import Actions, Cause, Counts, EventBatch, Left
 from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.replay.weight_verification import replay
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
 from ripieno.testing.local_launcher import LocalProcesses

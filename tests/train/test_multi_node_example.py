@@ -15,7 +15,7 @@ from examples.fine_tuning.task import BASE
 from ripieno.orchestrator.engine.core.messages import Event, EventBatch, Left, Result
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from tests.support.remote_worker import wait_until
 
 pytestmark = [

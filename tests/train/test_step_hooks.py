@@ -12,7 +12,7 @@ from torch import nn
 
 from ripieno import Split, Step, Task
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
-from ripieno.orchestrator.runs.html_report.chart_data import read_history
+from ripieno.orchestrator.records.statistics.run_history import read_history
 from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import chart_hooks
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight.validate_spec import check

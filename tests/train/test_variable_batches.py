@@ -17,9 +17,9 @@ from ripieno.orchestrator.engine.worker_pools.latency_models import (
     hash_to_uniform,
 )
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.records.statistics.run_statistics import Summary
+from ripieno.orchestrator.records.statistics.time_saved import FullQuorumEstimate
 from ripieno.orchestrator.runs.state_machine_factory import build_core
-from ripieno.orchestrator.runs.statistics.run_statistics import Summary
-from ripieno.orchestrator.runs.statistics.time_saved import FullQuorumEstimate
 from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.spec import Spec
 

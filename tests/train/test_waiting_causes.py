@@ -7,6 +7,7 @@ from random import Random
 
 import msgspec
 import pytest
+from msgspec import Raw
 
 from ripieno._shared.ballots import Gradient
 from ripieno.orchestrator.engine.core.messages import (
@@ -19,13 +20,13 @@ from ripieno.orchestrator.engine.core.messages import (
     EventBatch,
     GradientTimes,
 )
-from ripieno.orchestrator.engine.journal.stored_statistics import decode_statistics, encode_statistics
+from ripieno.orchestrator.engine.outcomes.outcome_records import HandledBatch, decode_outcome, encode_outcome
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, LogNormal
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.records.statistics.run_statistics import Summary
+from ripieno.orchestrator.records.summary.waiting_formatting import list_waiting_rows
 from ripieno.orchestrator.runs.lifecycle.waiting_report import explain_waiting
 from ripieno.orchestrator.runs.simulation.virtual_lease import VirtualLease
-from ripieno.orchestrator.runs.statistics.run_statistics import Summary
-from ripieno.orchestrator.runtime.summary.waiting_formatting import list_waiting_rows
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.train.strategy.lease_messages import (
     RankReport,
@@ -46,12 +47,12 @@ CAUSES = ("slow_ranks", "unequal_batches", "data_loading", "pauses")
 SCRIPT = Spec.model_validate({"command": {"args": ["python", "train.py"]}})
 
 
-def summarize(events, *, through_snapshots=False):
+def summarize(events, *, through_log=False):
     summary = Summary()
     for batch, actions in events:
+        if through_log:
+            _, batch, actions = decode_outcome(Raw(encode_outcome(HandledBatch(1, batch, actions))))
         summary.observe(batch, actions)
-        if through_snapshots:
-            summary = decode_statistics(encode_statistics([summary]), Summary)
     return summary
 
 
@@ -165,7 +166,7 @@ def test_a_script_without_measurements_does_not_blame_pauses_alone():
 @pytest.mark.parametrize("leases", [True, False])
 def test_the_causes_survive_snapshots(monkeypatch, leases):
     spec, events = train(monkeypatch, "slow_ranks", leases=leases, epochs=2)
-    assert explain_waiting(spec, summarize(events, through_snapshots=True).waiting) == explain(spec, events)
+    assert explain_waiting(spec, summarize(events, through_log=True).waiting) == explain(spec, events)
 
 
 def test_records_of_earlier_versions_still_decode():

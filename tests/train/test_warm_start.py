@@ -12,8 +12,8 @@ from mlflow import MlflowClient
 
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.records.trial_table_rows import TrialRow, build_trial_table
 from ripieno.orchestrator.runtime.models.model_reference_resolution import SourceMissing
-from ripieno.orchestrator.runtime.models.trial_table_rows import TrialRow, build_trial_table
 from ripieno.orchestrator.runtime.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.search.earlier_search import WarmStartInvalid, resolve_earlier_search
 from ripieno.orchestrator.spec import Spec

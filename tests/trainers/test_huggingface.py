@@ -18,11 +18,11 @@ from torch.utils.data import Subset
 import ripieno
 from ripieno import Split
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.replay.model_export import export
 from ripieno.orchestrator.runs.replay.weight_verification import replay
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers import Context, TrainersError
 from ripieno.trainers.rng_seeding import derive_seed, seed_rngs

@@ -63,6 +63,9 @@ LARGE_REPLICA_BYTES = 1 << 25
 JOIN, EXPORT = "join", "export"
 """The work items that ask a worker to become a member of the collective exchange, and to upload resident values."""
 
+HOOK_PREFIXES = ("hook/", "sparse/", "watch/")
+"""Prefixes of the metrics that step hooks add to the result of a step."""
+
 MOVED_METRIC = "ripieno/"
 """The prefix of a row's second name for a metric that the script logs to MLflow too. MLflow gets only that name."""
 
@@ -565,6 +568,22 @@ class StepEnd(NamedTuple):
     mean_compute_s: float
 
 
+class ClientUpdate(NamedTuple):
+    """A federated client's result. `samples` and `loss` are None if it did not report them."""
+
+    client: str
+    has_failed: bool
+    samples: float | None
+    loss: float | None
+
+
+class ClientShare(NamedTuple):
+    """A client's fraction of the weight in one aggregation."""
+
+    client: str
+    share: float
+
+
 class WorkerAvailability(NamedTuple):
     """Worker availability for `Strategy.ask`: live views of the role "worker", valid only during that call.
 
@@ -582,13 +601,14 @@ class WorkerAvailability(NamedTuple):
 
 
 class Actions(Struct):
-    """The core's output for one event batch. It is not journaled; a replay derives it again.
+    """The core's output for one event batch. The outcome log stores what readers need of it.
 
     Attributes:
         late: Ids of work that continues only to be timed; its outputs are not needed.
         waiting: The reason that the run is waiting for workers; normally "".
         leased: The gradients of a lease that has ended. Its rounds are in `rows`, `decided` and `closed`.
         step_ends: One for each step of that lease.
+        client_updates, client_shares: A federation's `completed` work by client. Only stored actions have them.
     """
 
     submit: list[Assignment] = []
@@ -601,6 +621,8 @@ class Actions(Struct):
     waiting: str = ""
     leased: list[GradientTimes] = []
     step_ends: list[StepEnd] = []
+    client_updates: list[ClientUpdate] = []
+    client_shares: list[ClientShare] = []
 
     def time_rows(self, now_s: float) -> list[tuple[float, Row]]:
         """Return each row with its time. The rows of a lease are older than their event batch."""

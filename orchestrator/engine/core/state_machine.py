@@ -56,7 +56,7 @@ _encode = msgspec.msgpack.Encoder(enc_hook=dict).encode  # encodes any Mapping
 class Core:
     """Assigns work to workers, applies the quorum and retries failures.
 
-    Equal event batches give equal actions. Resume, replay and `show --why` all feed the journal to a new Core.
+    Equal event batches give equal actions. Resume and replay feed the journal to a new Core.
 
     A new worker first runs a PREPARE work item. Until that ends, the worker is neither counted nor timed. The result is
     not passed to the strategy. If it fails, the worker still becomes ready, and its first real work item reports the

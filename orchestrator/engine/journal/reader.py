@@ -13,7 +13,6 @@ import msgspec
 from ripieno.orchestrator.engine.journal.record_serialization import decode
 from ripieno.orchestrator.engine.journal.records import Record, Started
 from ripieno.orchestrator.engine.journal.segment_file_format import (
-    FIRST_RELEASE,
     MAX_HEADER_BYTES,
     Header,
     SegmentReader,
@@ -105,9 +104,12 @@ class JournalReader:
         numbers = list_segments(self._folder)
         return self.header(numbers[0]).journal_id if numbers else b""
 
-    def is_first_release(self) -> bool:
-        """Return whether release 06598dc wrote the journal. Such a journal can be read but not replayed."""
-        return self.read_journal_id() == FIRST_RELEASE
+    def find_end(self) -> int:
+        """Return the position after the last record. Cost: reads one segment."""
+        if not (numbers := list_segments(self._folder)):
+            return 0
+        segment = self.segment(numbers[-1])
+        return segment.header.position + sum(1 for _ in segment)
 
     def segment(self, number: int) -> SegmentReader:
         """Open a plain or compressed segment. The header is checked now, the frames during iteration."""

@@ -28,8 +28,8 @@ _CRC = struct.Struct("<I")
 _SEALED = struct.Struct("<II")
 _FRAME = struct.Struct("<III")
 
-FIRST_RELEASE = b"format 1"
-"""Placeholder for `journal_id` in format 1, which lacks it. Only the first release (06598dc) wrote that format."""
+NO_JOURNAL_ID = b"format 1"
+"""Stands for `journal_id` in a header of format 1, which lacks it."""
 
 MAX_HEADER_BYTES = _HEAD.size + 0xFFFF + _CRC.size
 
@@ -86,7 +86,7 @@ def decode_header(file: Path, data: bytes) -> tuple[Header, int, int]:
     if data[end : end + _CRC.size] != _CRC.pack(seal):
         raise JournalDamaged(str(file), 0, "the journal file's header fails its checksum")
     return (
-        Header(data[head.size : end].decode(), journal_id[0] if journal_id else FIRST_RELEASE, fence, position),
+        Header(data[head.size : end].decode(), journal_id[0] if journal_id else NO_JOURNAL_ID, fence, position),
         end + _CRC.size,
         seal,
     )

@@ -14,16 +14,16 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from ripieno._shared.run_format import FORMAT
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.engine_interfaces import Journal
-from ripieno.orchestrator.engine.core.messages import Json, Ref, RoundTrip
+from ripieno.orchestrator.engine.core.messages import NONE, Json, Ref, RoundTrip
 from ripieno.orchestrator.engine.core.state_machine_state import ROUND_TRIPS
 from ripieno.orchestrator.engine.journal.code_version import CodeVersion, get_code_version
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Snapshot
 from ripieno.orchestrator.engine.storage.safe_file_writes import read_file, write_durably
 
-_FORMAT = 3
 _SNAPSHOT = re.compile(r"snapshot-(\d{9,})\.json")
 _FILES_KEPT = 3  # the newest may not be journaled yet, which leaves two that are
 
@@ -55,6 +55,24 @@ def _unpack_round_trips(_: type, packed: str) -> deque[RoundTrip]:
     )
 
 
+class SnapshotWeights(msgspec.Struct, frozen=True):
+    """A model in a snapshot, named so that a reader needs no strategy.
+
+    Attributes:
+        step: Its steps or rounds; for other models, the snapshot's event batches.
+        description: Which model it is, for messages.
+        arguments: Those of `Task.model`.
+        ref: Its weights, unless they are part of a `replica`.
+        replica: The values of an all-reduce's stored replica, by name.
+    """
+
+    step: int
+    description: str
+    arguments: Mapping[str, Any]
+    ref: Ref = NONE
+    replica: Mapping[str, Ref] = {}
+
+
 class RestorePoint(NamedTuple):
     """A point from which a run can be resumed.
 
@@ -64,7 +82,8 @@ class RestorePoint(NamedTuple):
         state: State of the core and its strategy; None at the start of the run.
         code: The code version that produced the state; None at the start.
         checksums: Checksums of the values persisted with the state.
-        statistics: See `encode_statistics`.
+        weights: The newest trained weights among those values, if there are any.
+        format: The format of the code that produced the state.
     """
 
     since: int
@@ -72,7 +91,8 @@ class RestorePoint(NamedTuple):
     state: Any
     code: CodeVersion | None = None
     checksums: Mapping[Ref, str] = {}
-    statistics: Mapping[str, str] = {}
+    weights: SnapshotWeights | None = None
+    format: int = FORMAT
 
     @property
     def now_s(self) -> float:
@@ -98,7 +118,7 @@ class Snapshots:
         batches: int,
         state: Json,
         checksums: Mapping[Ref, str] = {},
-        statistics: Mapping[str, str] = {},
+        weights: SnapshotWeights | None = None,
         position: int = 0,
     ) -> Snapshot:
         """Write a state durably and return the record that the caller must append to the journal.
@@ -108,8 +128,8 @@ class Snapshots:
         Cost: 20 ms per MB of JSON, plus two syncs.
         """
         file = self._folder / f"snapshot-{batches:09d}.json"
-        content = {"position": position, "format": _FORMAT, "wakes": batches, "state": state, "checksums": checksums}
-        content |= {"statistics": statistics} if statistics else {}
+        content = {"position": position, "format": FORMAT, "wakes": batches, "state": state, "checksums": checksums}
+        content |= {"weights": msgspec.to_builtins(weights, enc_hook=dict)} if weights else {}
         data = json.dumps(content, separators=(",", ":")).encode()
         write_durably(file, [data])
         for number, later in self._list_files():
@@ -126,12 +146,9 @@ class Snapshots:
         reading from there raises JournalDamaged.
         """
         for since, record, content in self.read(journal):
-            if content["format"] == _FORMAT:
-                stored = content["checksums"], content.get("statistics", {})
-                yield RestorePoint(since, record.batches, content["state"], record.code, *stored)
-            else:
-                file = self._folder / record.file
-                Warn.RECOVERED.emit("snapshot_passed_over", file=str(file), reason=f"it has format {content['format']}")
+            weights = msgspec.convert(content.get("weights"), SnapshotWeights | None)
+            stored = content.get("checksums", {}), weights, content["format"]
+            yield RestorePoint(since, record.batches, content["state"], record.code, *stored)
         yield RUN_START
 
     def read(self, journal: Journal | JournalReader) -> Iterator[tuple[int, Snapshot, Any]]:
@@ -153,6 +170,10 @@ class Snapshots:
                 Warn.RECOVERED.emit("snapshot_passed_over", file=str(file), reason="it fails its checksum")
                 continue
             yield *found, json.loads(data)
+
+    def find_newest_number(self) -> int:
+        """Return the event batches in the newest snapshot, unverified; 0 if there is none."""
+        return max((batches for batches, _ in self._list_files()), default=0) if self._folder.is_dir() else 0
 
     def find_oldest_needed(self) -> int:
         """Return the journal position before which no retained snapshot needs any record."""

@@ -125,9 +125,9 @@ class RunFolder:
         return self.path / "checkpoints"
 
     @property
-    def trial_log(self) -> Path:
-        """A search's trials so far; see `trial_log`."""
-        return self.path / "trials.records"
+    def outcomes(self) -> Path:
+        """The metric rows, decisions, changes of workers and trials so far; see `outcome_log`."""
+        return self.path / "outcomes"
 
     @property
     def trials(self) -> Path:

@@ -89,7 +89,7 @@ def load_record[T](text: str | bytes, kind: type[T]) -> T:
 
 
 def pack_trial(record: TuneTrialRecord) -> bytes:
-    """Encode and compress a trial's record, as snapshots and the trial log hold it."""
+    """Encode and compress a trial's record, as snapshots and the outcome log hold it."""
     return zlib.compress(dump_record(record).encode(), 1)
 
 

@@ -28,9 +28,9 @@ from ripieno.orchestrator.federate.flower.strategy.project_rounds import (
     TOTAL_ROUNDS,
 )
 from ripieno.orchestrator.federate.results.method_names import METHOD_TAG
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.verb.run_profile import RunProfile
 from ripieno.orchestrator.runtime.verb.unsaved_work import UnsavedWork
 from ripieno.orchestrator.runtime.verb.verb_interface import Verb

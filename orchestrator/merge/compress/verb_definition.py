@@ -14,9 +14,9 @@ from ripieno.orchestrator.merge.compress.preflight_checks import (
     plan_dry_run,
     validate_compress,
 )
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.verb.initial_weights import locate_start, resolve_start
 from ripieno.orchestrator.runtime.verb.verb_interface import Verb, plan_evaluation
 from ripieno.orchestrator.spec import Spec

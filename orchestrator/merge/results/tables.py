@@ -23,12 +23,12 @@ from ripieno.orchestrator.merge.strategy.best_merge_selection import MergeStrate
 from ripieno.orchestrator.merge.strategy.candidate_model import ENSEMBLING_METHODS, MergeEntry
 from ripieno.orchestrator.merge.strategy.merge_settings import NEGATIVE_FLIPS
 from ripieno.orchestrator.merge.strategy.model_similarity_diagnostics import AFTER, BEFORE, COSINES
+from ripieno.orchestrator.records.summary.run_outcome_types import SUBJECT_ROW
 from ripieno.orchestrator.runtime.models.model_reference_resolution import MLFLOW, WINNER
 from ripieno.orchestrator.runtime.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.runtime.result_files.model_lineage import Lineage, LocatedRun, build_lineage
 from ripieno.orchestrator.runtime.result_files.png_charts import draw_charts
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
-from ripieno.orchestrator.runtime.summary.run_outcome_types import SUBJECT_ROW
 from ripieno.orchestrator.spec.merge_section import SourceFile
 from ripieno.orchestrator.text_formatting import format_metric, format_number
 from ripieno.trainers import fingerprint

@@ -21,7 +21,7 @@ from ripieno.orchestrator.engine.storage.run_folder import RunFolder, locate_par
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files
 from ripieno.orchestrator.engine.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.errors import UnsupportedRelease, ValueMissing
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names, resolve_stage
@@ -29,7 +29,7 @@ from ripieno.trainers import Tensors, build_model, decode, load_task
 from ripieno.trainers.weights.model_description import ModelDescription, read_model_arguments
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun
+    from ripieno.orchestrator.records.stored_run_reader import RecordedRun
 
 WEIGHTS = "last-snapshot.safetensors"
 """The new run's `start`: the only file that is added to the old run's folder."""

@@ -12,13 +12,13 @@ from ripieno._shared.pickled_code import load_pickle
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import PICKLE
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.records.stored_trials import read_search_spec
 from ripieno.orchestrator.runs.lifecycle.advisor_attachment import read_given_bytes
 from ripieno.orchestrator.runtime.models.model_reference_resolution import (
     SEARCH_REFERENCE,
     FoundModel,
     extract_checkpoint,
 )
-from ripieno.orchestrator.runtime.models.stored_trials import read_search_spec
 from ripieno.orchestrator.runtime.models.trial_arguments import select_arguments
 from ripieno.orchestrator.runtime.models.trial_checkpoints import (
     TrialCheckpoint,

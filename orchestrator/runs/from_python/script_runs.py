@@ -15,6 +15,9 @@ from ripieno.cluster.runtime_environment import PRIVATE_RAY_ENV, set_variables
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import BadInput, NoPlace
 from ripieno.orchestrator.federate.flower.client_resources import add_client_workers
+from ripieno.orchestrator.records.stored_run_reader import RecordedRun, read_run
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.client.controller_attachment import ControllerLink, active_link, call_patiently
 from ripieno.orchestrator.runs.client.script_access import ScriptConnection, read_script_access
 from ripieno.orchestrator.runs.from_python.script_call_identity import identify_call
@@ -27,10 +30,7 @@ from ripieno.orchestrator.runs.preflight.check_cluster_capacity import make_capa
 from ripieno.orchestrator.runs.preflight.locate_spec import locate_spec
 from ripieno.orchestrator.runs.preflight.validate_spec import SpecInput, check, check_statically, read_source
 from ripieno.orchestrator.runs.replay.restore_backup import restore_if_newer
-from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, read_run
 from ripieno.orchestrator.runtime.environment.environment_activation import activate_environment
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.user_code.callback_api import Callback
 from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
 from ripieno.orchestrator.spec import Spec

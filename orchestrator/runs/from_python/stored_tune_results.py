@@ -11,8 +11,8 @@ from ray import tune
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.tune_records import TuneExperimentRecord, load_record, unpack_trial
+from ripieno.orchestrator.records.stored_trials import read_stored_trials
 from ripieno.orchestrator.runs.lifecycle.advisor_attachment import read_given_bytes, restore_advisor
-from ripieno.orchestrator.runtime.models.stored_trials import read_stored_trials
 from ripieno.orchestrator.search.trials.advisor_handover import ADVISOR
 from ripieno.orchestrator.search.tune.result_analysis import TrialAnalysis
 from ripieno.orchestrator.search.tune.result_unpickling import load_if_available, load_with_stand_ins

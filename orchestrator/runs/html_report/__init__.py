@@ -1,4 +1,4 @@
-"""Self-contained HTML reports, built from runs' journals and tables without training."""
+"""Self-contained HTML reports, built from runs' outcomes and tables without training."""
 
 from ripieno.orchestrator.runs.html_report.report import write_report
 

@@ -10,7 +10,8 @@ from pathlib import Path
 from markupsafe import Markup
 
 from ripieno.cluster.text_sanitizing import redact, remove_colors
-from ripieno.orchestrator.runs.html_report.chart_data import read_history
+from ripieno.orchestrator.records.run_status import Run, read_status
+from ripieno.orchestrator.records.statistics.run_history import read_history
 from ripieno.orchestrator.runs.html_report.html_templates import HERE, encode_script_json, load_templates
 from ripieno.orchestrator.runs.html_report.plotly_figure import convert_chart
 from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import (
@@ -21,7 +22,6 @@ from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import (
     load_run_tables,
     select_headline_metrics,
 )
-from ripieno.orchestrator.runs.replay.run_status import Run, read_status
 from ripieno.orchestrator.runtime.result_files.chart_types import Chart
 
 
@@ -32,7 +32,7 @@ def write_report(title: str, summaries: Mapping[Path, str], file: Path, *, compa
         summaries: Summary text of each run, by folder.
         compared: Draw the learning curves of all runs in shared charts.
 
-    Raises JournalDamaged, DecisionMismatch or OSError. Cost: that of `explain.decisions`, and 5 MB.
+    Raises JournalDamaged or OSError. Cost: that of `read_history`, and 5 MB.
     """
     runs = {folder: read_status(folder, verify_models=False) for folder in summaries}
     followed = {folder: read_history(folder) for folder in summaries}
@@ -47,7 +47,7 @@ def write_report(title: str, summaries: Mapping[Path, str], file: Path, *, compa
             folder.name if len(summaries) > 1 else "",
             f"{run.verb} {run.spec.get('task', '')}".rstrip() + f", {run.status}",
         )
-        text = "\n".join([text, *describe_results(run)])
+        text = "\n".join([text, *describe_results(run), *(f"Not shown: {gap}." for gap in followed[folder].problems)])
         tables = load_run_tables(run)
         charts = build_run_charts(run, history, tables, with_learning=not compared)
         figures, details = select_headline_metrics(run, history), collect_details(run, words)

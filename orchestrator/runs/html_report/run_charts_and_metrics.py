@@ -11,29 +11,28 @@ from pathlib import Path
 import pyarrow as pa
 import yaml
 
+from ripieno.orchestrator.engine.core.messages import HOOK_PREFIXES
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.orchestrator.errors import UnsupportedRelease
 from ripieno.orchestrator.federate.flower.results import ROUNDS, chart_project_metrics
 from ripieno.orchestrator.federate.results.charts import chart_client_metrics, chart_client_weights, chart_clients
 from ripieno.orchestrator.merge.compress.charts import chart_layers, chart_sizes
 from ripieno.orchestrator.merge.results.charts import chart_candidates, chart_classes, chart_cosines
-from ripieno.orchestrator.runs.html_report.chart_data import (
+from ripieno.orchestrator.records.run_status import Run
+from ripieno.orchestrator.records.statistics.run_history import (
     ENTROPY,
     EVALUATION_PREFIXES,
     History,
     Point,
     split_into_cells,
 )
-from ripieno.orchestrator.runs.replay.run_status import Run
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
-from ripieno.orchestrator.runs.statistics.timing_charts import chart_rounds
-from ripieno.orchestrator.runtime.models.stored_trials import read_stored_trials
-from ripieno.orchestrator.runtime.models.trial_table_rows import TRIALS
+from ripieno.orchestrator.records.stored_run_reader import read_run
+from ripieno.orchestrator.records.stored_trials import read_stored_trials
+from ripieno.orchestrator.records.summary.late_worker_results import Verdict
+from ripieno.orchestrator.records.summary.run_outcome_types import SUBJECT_ROW
+from ripieno.orchestrator.records.trial_table_rows import TRIALS
+from ripieno.orchestrator.runs.html_report.timing_charts import chart_rounds
 from ripieno.orchestrator.runtime.result_files.arrow_tables import read_metadata
 from ripieno.orchestrator.runtime.result_files.chart_types import PALETTE, TIME, Chart, Heatmap, Series
-from ripieno.orchestrator.runtime.strategy.worker_metric_aggregation import HOOK_PREFIXES
-from ripieno.orchestrator.runtime.summary.late_worker_results import Verdict
-from ripieno.orchestrator.runtime.summary.run_outcome_types import SUBJECT_ROW
 from ripieno.orchestrator.search.federated.comparison_table import chart_curves
 from ripieno.orchestrator.search.results.charts import LEADING, TrialCharts, chart_importance, chart_policy
 from ripieno.orchestrator.text_formatting import format_duration, rank_metric
@@ -84,10 +83,8 @@ def load_run_tables(run: Run) -> Mapping[str, pa.Table]:
         tables = load_tables(files.results) if run.status in ("done", "failed") else {}
     if not run.spec.get("search"):
         return tables
-    with suppress(UnsupportedRelease):
-        trials = tables[TRIALS] if TRIALS in tables else replace(read_stored_trials(files), has_results=False).table
-        return {**tables, TRIALS: _label_trials(trials, run)}
-    return tables
+    trials = tables[TRIALS] if TRIALS in tables else replace(read_stored_trials(files), has_results=False).table
+    return {**tables, TRIALS: _label_trials(trials, run)}
 
 
 def _label_trials(table: pa.Table, run: Run) -> pa.Table:

@@ -23,10 +23,10 @@ from ripieno.orchestrator.engine.storage.run_folder import locate_part
 from ripieno.orchestrator.engine.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.engine.tensor_store.saved_checkpoints import copy_saved_checkpoint
 from ripieno.orchestrator.errors import BadInput, RunFailed
+from ripieno.orchestrator.records.stored_run_reader import read_run
 from ripieno.orchestrator.runs.lifecycle.garbage_collection import collect_rarely
 from ripieno.orchestrator.runs.lifecycle.run_storage_handles import OpenRun
 from ripieno.orchestrator.runs.replay.journal_replay import restore_stored_core
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_replayable
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
 from ripieno.orchestrator.search.methods.advisor_interface import AdvisedRun, Advisor
 from ripieno.orchestrator.search.strategy.advised_search import AdvisedTrials, keep_missed_calls
@@ -81,7 +81,7 @@ def load_advisor(folder: Path) -> Any:
 
 def read_given_bytes(folder: Path, name: str) -> bytes:
     """Return the input that a stored run was given under this name."""
-    run = read_replayable(folder)
+    run = read_run(folder)
     values = PersistedValues(Storage(locate_part("kept", run.spec.storage, run.files)))
     values.register_checksums(run.started.given)
     return load(bytes(values.read(Ref(GIVEN + name))))[name].tobytes()
@@ -90,7 +90,7 @@ def read_given_bytes(folder: Path, name: str) -> bytes:
 def restore_advisor(advisor: Advisor, folder: Path) -> None:
     """Bring an unused advisor to the end of a stored run's journal, without running anything."""
     with keep_missed_calls():
-        core = restore_stored_core(read_replayable(folder))
+        core = restore_stored_core(read_run(folder))
     assert isinstance(core.strategy, AdvisedTrials)
     core.strategy.restore_advisor(advisor, str(folder.absolute()))
 

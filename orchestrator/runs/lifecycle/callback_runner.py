@@ -12,9 +12,9 @@ from ripieno._shared.run_logging import log_scope, log_to
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
 from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
 from ripieno.orchestrator.engine.storage.user_logged_data import UserLog
+from ripieno.orchestrator.records.statistics.run_statistics import Summary
 from ripieno.orchestrator.runs.lifecycle.final_status_reporting import RunEnd
 from ripieno.orchestrator.runs.lifecycle.run_storage_handles import OpenRun
-from ripieno.orchestrator.runs.statistics.run_statistics import Summary
 from ripieno.orchestrator.runtime.user_code.callback_api import Callback, RunHandle
 from ripieno.orchestrator.runtime.user_code.callback_loading import load_callback
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths

@@ -29,6 +29,8 @@ from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute,
 from ripieno.orchestrator.engine.worker_pools.in_process_pool import DebugPool
 from ripieno.orchestrator.errors import BadInput, RipienoError
 from ripieno.orchestrator.federate.own_training_checks import detects_own_training
+from ripieno.orchestrator.records.stored_run_reader import read_run
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle import run_lifecycle
 from ripieno.orchestrator.runs.lifecycle.checkpoint_writing import FIRST_WORK_ID
 from ripieno.orchestrator.runs.lifecycle.existing_run_detection import find_existing_run, has_started
@@ -45,9 +47,7 @@ from ripieno.orchestrator.runs.location.entry_points import STORED_RUN, Call
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.preflight.check_environment import check_splits, check_user_code, check_without_task
 from ripieno.orchestrator.runs.preflight.validate_spec import SpecInput
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runs.verb_registry import get_verb
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.user_code.callback_api import Callback
 from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.runtime.workers.work_item_execution import classify_error

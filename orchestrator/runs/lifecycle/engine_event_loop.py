@@ -28,7 +28,7 @@ from ripieno.orchestrator.engine.core.messages import (
     Result,
 )
 from ripieno.orchestrator.engine.journal.records import Kept, Snapshot
-from ripieno.orchestrator.engine.journal.snapshots import to_json
+from ripieno.orchestrator.engine.journal.snapshots import SnapshotWeights, to_json
 from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import (
     find_exported_refs,
     find_idle_refs,
@@ -56,14 +56,14 @@ class SnapshotStore(Protocol):
     """Storage for snapshots."""
 
     def save(
-        self, batches: int, state: Json, checksums: Mapping[Ref, str], statistics: Mapping[str, str], position: int
+        self, batches: int, state: Json, checksums: Mapping[Ref, str], weights: SnapshotWeights | None, position: int
     ) -> Snapshot: ...
 
 
-class Statistics(Observer, Protocol):
-    """An observer whose state is stored with each snapshot."""
+class Outcomes(Observer, Protocol):
+    """An observer that stores what it sees."""
 
-    def encode(self) -> Mapping[str, str]: ...
+    def sync(self) -> None: ...
 
 
 class _PendingSnapshot(NamedTuple):
@@ -80,7 +80,7 @@ class _PendingSnapshot(NamedTuple):
     needed: set[Ref]
     kept_before: deque[set[Ref]]
     written: Future[float | None]
-    statistics: Mapping[str, str]
+    weights: SnapshotWeights | None
 
 
 def run_now(job: Callable[[], Any]) -> Future[Any]:
@@ -102,6 +102,7 @@ class Engine:
         take_orders: Returns its `EventBatch.orders`.
         drained: Called after the snapshot that follows an `EventBatch.drain`.
         check_batch: Called before a batch is journaled. If it raises, the batch is lost as in a kill.
+        outcomes: Sees each batch before its snapshot, and is synced with it.
         recover: Computes values again that the budget has lost.
     """
 
@@ -117,7 +118,8 @@ class Engine:
     get_stop_request: Callable[[], str] = str
     drained: Callable[[], None] = lambda: None
     check_batch: Callable[[EventBatch], None] = lambda batch: None
-    statistics: Statistics | None = None
+    outcomes: Outcomes | None = None
+    name_weights: Callable[[], SnapshotWeights | None] = lambda: None
     budget: MemoryBudget | None = None
     recover: Callable[[Collection[Ref]], None] = lambda refs: None
     take_orders: Callable[[], Sequence[Order]] = tuple
@@ -146,8 +148,8 @@ class Engine:
             if start_clock := getattr(observer, "start_clock", None):  # a view shows the time before the first batch
                 start_clock(self.core.state.now_s)
         for batch, actions in run_event_loop(self.core, self.pool, self._journal_and_handle, self.take_orders):
-            if self.statistics:  # before a snapshot of this batch
-                self.statistics.observe(batch, actions)
+            if self.outcomes:
+                self.outcomes.observe(batch, actions)
             self._manage_values(batch, actions)
             self._show(batch, actions)
             if stop():
@@ -173,7 +175,7 @@ class Engine:
         self._recover_spilled()
         began_s, needed = monotonic(), find_root_refs(self.core)
         state = to_json((self.core.state, self.core.strategy.state))
-        statistics = self.statistics.encode() if self.statistics else {}
+        weights = self.name_weights()
         kept_before = self._kept.copy()
         self._kept.append(set(needed))
         self._loaded &= needed
@@ -192,11 +194,13 @@ class Engine:
                     raise
                 return None  # a spilled file was deleted meanwhile
             self.journal.sync()
+            if self.outcomes:
+                self.outcomes.sync()
             return monotonic() - began_s
 
         written = self.background(write_values)
         self._pending = _PendingSnapshot(
-            self.core.state.batches_handled, self.journal.position, state, needed, kept_before, written, statistics
+            self.core.state.batches_handled, self.journal.position, state, needed, kept_before, written, weights
         )
 
     def _advance_snapshot(self, *, wait: bool = False) -> None:
@@ -215,7 +219,7 @@ class Engine:
                 pending.batches,
                 pending.state,
                 self.values.checksums(pending.needed),
-                pending.statistics,
+                pending.weights,
                 pending.position,
             )
             self.journal.append(record._replace(lag=self.journal.position - pending.position))
@@ -307,8 +311,8 @@ class Engine:
         try:
             actions = self._decide(batch)
         except RunFailed:
-            if self.statistics:
-                self.statistics.observe(batch, NO_ACTIONS)
+            if self.outcomes:
+                self.outcomes.observe(batch, NO_ACTIONS)
             self._show(batch, NO_ACTIONS)
             raise
         if shards:

@@ -15,11 +15,11 @@ from ripieno.orchestrator.engine.journal.lock import JournalLock
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import BadInput, JournalDamaged, ValueStoreFull, describe_recovery
+from ripieno.orchestrator.records.run_diff import diff_json
+from ripieno.orchestrator.records.stored_run_reader import read_run
 from ripieno.orchestrator.records.stored_specs import copy_format, parse_stored, read_format
 from ripieno.orchestrator.runs.lifecycle.last_run_lookup import resolve_last
 from ripieno.orchestrator.runs.preflight.resume_overrides import may_change
-from ripieno.orchestrator.runs.replay.run_diff import diff_json
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.runtime.models.previous_stage_artifacts import resolve_previous
 from ripieno.orchestrator.spec import Spec

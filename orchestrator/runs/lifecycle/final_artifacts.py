@@ -10,28 +10,24 @@ from contextlib import suppress
 from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
 from ripieno.orchestrator.engine.core.messages import Row
-from ripieno.orchestrator.engine.journal.snapshots import RUN_START
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.errors import RipienoError, RunFailed
 from ripieno.orchestrator.federate.privacy_report import record_privacy
 from ripieno.orchestrator.federate.strategy.synchronous_rounds import Federation
 from ripieno.orchestrator.merge.predict.batch_inference import Prediction
 from ripieno.orchestrator.merge.predict.text_output import write_as_text
+from ripieno.orchestrator.records.statistics.run_statistics import Summary
+from ripieno.orchestrator.records.stored_outcomes import read_batches
+from ripieno.orchestrator.runs.html_report.timing_charts import write_timing
 from ripieno.orchestrator.runs.lifecycle.checkpoint_writing import ModelWriter, iter_tensor_pieces
 from ripieno.orchestrator.runs.lifecycle.final_status_reporting import RunEnd
 from ripieno.orchestrator.runs.lifecycle.run_storage_handles import OpenRun
-from ripieno.orchestrator.runs.replay.journal_replay import register_checksums, replay_metric_rows
-from ripieno.orchestrator.runs.statistics.run_statistics import Summary
-from ripieno.orchestrator.runs.statistics.timing_charts import write_timing
+from ripieno.orchestrator.runs.replay.journal_replay import register_checksums
 from ripieno.orchestrator.runs.verb_registry import FinishedRun
 from ripieno.orchestrator.runtime.result_files.csv_formatting import describe_escaped_cells
 
 MODEL_SAVED_NOTE = (
     "Training finished and the model is saved. Only its final metrics are missing; resume the run to compute them."
-)
-
-TRUNCATED_NOTE = (
-    "the earliest rounds are missing from the charts, because `keep_journal: since_snapshot` deleted their records"
 )
 
 
@@ -114,12 +110,10 @@ def write_results(
 
 
 def _read_metric_rows(run: OpenRun, ending: RunEnd) -> Sequence[Row]:
-    """Return the metric rows of the whole run, as far back as the journal reaches."""
-    is_truncated = run.spec.keep_journal == "since_snapshot"
-    points = [*run.snapshots.points(run.journal)] if is_truncated else [RUN_START]
-    since, rows = replay_metric_rows(run.spec, run.journal, points, run.started.code)
-    if since is not RUN_START:
-        ending.missing.append(("not drawn", TRUNCATED_NOTE))
+    """Return the metric rows of the whole run."""
+    problems: list[str] = []
+    rows = [row for record in read_batches(run.recorded, problems) for row in record.actions.rows]
+    ending.missing += [("not drawn", problem) for problem in problems]
     return rows
 
 

@@ -14,15 +14,15 @@ from msgspec import structs
 
 from ripieno._shared.warning_kinds import Warn, emit_declared, make_declared_row
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
+from ripieno.orchestrator.records.statistics.run_statistics import Summary, select_latest_metrics
+from ripieno.orchestrator.records.summary.late_worker_results import compute_quantiles
+from ripieno.orchestrator.records.summary.run_outcome_file import save_outcome
+from ripieno.orchestrator.records.summary.run_outcome_types import MAX_WORKERS_SHOWN, Outcome, Waiting
 from ripieno.orchestrator.runs.lifecycle.model_settings import add_settings
 from ripieno.orchestrator.runs.lifecycle.run_folder_creation import get_model_files
 from ripieno.orchestrator.runs.lifecycle.run_storage_handles import OpenRun
 from ripieno.orchestrator.runs.lifecycle.waiting_report import explain_waiting
-from ripieno.orchestrator.runs.statistics.run_statistics import Summary, select_latest_metrics
 from ripieno.orchestrator.runs.verb_registry import Results, list_used_splits
-from ripieno.orchestrator.runtime.summary.late_worker_results import compute_quantiles
-from ripieno.orchestrator.runtime.summary.run_outcome_file import save_outcome
-from ripieno.orchestrator.runtime.summary.run_outcome_types import MAX_WORKERS_SHOWN, Outcome, Waiting
 from ripieno.orchestrator.runtime.verb.selection_metric_summary import describe_selection_metrics
 from ripieno.orchestrator.tracking import FinalRecord, Tracker, TrackingReport
 from ripieno.orchestrator.tracking.failure_tags import make_failure_tags

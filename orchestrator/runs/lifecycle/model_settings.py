@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.uris import redact_spec
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.federated_search import configure_federation
 from ripieno.orchestrator.tracking import ChildRun, FinalRecord, ModelFiles, load_final

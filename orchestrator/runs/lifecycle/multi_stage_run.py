@@ -14,7 +14,12 @@ from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.engine.storage.withheld_values import hide_values
+from ripieno.orchestrator.records.stored_run_reader import read_run
 from ripieno.orchestrator.records.stored_specs import parse_stored
+from ripieno.orchestrator.records.summary.chain_summary import summarize_chain
+from ripieno.orchestrator.records.summary.registration_outcome import apply_registration, apply_stage_registrations
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome, save_outcome
+from ripieno.orchestrator.records.summary.run_outcome_types import STAGES, Outcome
 from ripieno.orchestrator.runs.lifecycle.existing_run_detection import clean_up_failed_start
 from ripieno.orchestrator.runs.lifecycle.final_status_reporting import TRACKER_TIMEOUT_S
 from ripieno.orchestrator.runs.lifecycle.last_run_lookup import resolve_last
@@ -28,13 +33,8 @@ from ripieno.orchestrator.runs.lifecycle.run_folder_creation import (
     get_model_files,
 )
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import complete_done_run
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_replayable
 from ripieno.orchestrator.runs.verb_registry import list_used_splits
 from ripieno.orchestrator.runtime.models.previous_stage_artifacts import resolve_previous
-from ripieno.orchestrator.runtime.summary.chain_summary import summarize_chain
-from ripieno.orchestrator.runtime.summary.registration_outcome import apply_registration, apply_stage_registrations
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome, save_outcome
-from ripieno.orchestrator.runtime.summary.run_outcome_types import STAGES, Outcome
 from ripieno.orchestrator.runtime.user_code.kept_code import keep_new_code, keep_resumed_code
 from ripieno.orchestrator.runtime.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.spec import Spec
@@ -91,7 +91,7 @@ def resume_chain(
     Raises:
         JournalHeld: Another engine is running the chain.
     """
-    files, _, started, _ = recorded = read_replayable(folder)
+    files, _, started, _ = recorded = read_run(folder)
     load_outcome(files.path)  # report damage before writing anything
     with clean_up_failed_start(files), closing(FileJournal(files.journal, files.run)) as journal:
         *_, last = journal.records()

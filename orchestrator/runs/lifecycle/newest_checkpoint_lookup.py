@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
+from ripieno._shared.run_format import FORMAT
+from ripieno.orchestrator.engine.core import Core
 from ripieno.orchestrator.engine.core.messages import Ref, is_resident
-from ripieno.orchestrator.engine.journal.snapshots import RestorePoint, Snapshots
+from ripieno.orchestrator.engine.journal.snapshots import RestorePoint, SnapshotWeights
 from ripieno.orchestrator.engine.storage.file_store import Storage
 from ripieno.orchestrator.engine.storage.run_folder import locate_part
 from ripieno.orchestrator.engine.storage.run_lookup import find_run_anywhere
@@ -19,15 +21,17 @@ from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValu
 from ripieno.orchestrator.engine.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.errors import ValueMissing
+from ripieno.orchestrator.records.stored_run_reader import RecordedRun, list_stage_folders, read_run
+from ripieno.orchestrator.records.stored_snapshots import read_points
 from ripieno.orchestrator.runs.lifecycle.checkpoint_writing import ModelWriter
 from ripieno.orchestrator.runs.lifecycle.recovery_and_export_executor import DirectExecutor
-from ripieno.orchestrator.runs.replay.journal_replay import restore
+from ripieno.orchestrator.runs.replay.journal_replay import load_snapshot
 from ripieno.orchestrator.runs.replay.model_export import NotExported, export
-from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, list_stage_folders, read_run
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.runtime.environment.environment_activation import activate_for_reading
 from ripieno.orchestrator.runtime.user_code.kept_code import use_run_code
 from ripieno.orchestrator.runtime.user_code.working_directory import use_original_directory
+from ripieno.orchestrator.spec import Spec
 from ripieno.trainers import Tensors
 
 PIECE_BYTES = 64 << 20
@@ -105,30 +109,36 @@ def _list_files(run: RecordedRun) -> Iterator[_Candidate]:
 
 
 def _list_snapshots(run: RecordedRun) -> Iterator[_Candidate]:
-    if not run.files.snapshots.is_dir() or run.journal.is_first_release():
-        return
-    for point in Snapshots(run.files.snapshots).points(run.journal):
-        core = build_core(run.spec)
-        restore(core, (), point, run.started.code)
-        if point.state is None or (model := core.strategy.model) is None:
-            continue
-        state, read = core.strategy.state, partial(_read_value, run, point)
-        load = partial(read, model.weights)
-        step, description = point.batches, "the best model in its newest snapshot"
-        if run.spec.verb == "federate":
-            step, description = state.versions.number, f"the snapshot of round {state.versions.number:,}"
-        elif run.spec.train is not None:
-            step, load = state.step, partial(read, state.current)  # `model` may be an earlier, better version
-            if is_resident(state.current):  # the current weights are on the workers; use the stored version
-                step, load = step - _count_unstored_steps(state), partial(_read_replica, state.exchange, read)
-            description = f"the snapshot of step {step:,}"
-        if step:
-            yield _Candidate(step, description, partial(_write_model, run, load, dict(model.arguments)))
+    for point in read_points(run):
+        named = point.weights
+        if point.state is not None and point.format != FORMAT:  # it names no weights, but its migrated state does
+            core = build_core(run.spec)
+            load_snapshot(core, point)
+            named = name_weights(run.spec, core)
+        if named is not None:
+            read = partial(_read_value, run, point)
+            load = partial(read, named.ref) if named.ref else partial(_read_replica, named.replica, read)
+            yield _Candidate(named.step, named.description, partial(_write_model, run, load, dict(named.arguments)))
 
 
-def _count_unstored_steps(state: Any) -> int:
-    """Return how many finished steps the collective exchange has made since its own snapshot."""
-    return sum(step.checksum is not None for step in state.exchange.log)
+def name_weights(spec: Spec, core: Core) -> SnapshotWeights | None:
+    """Return the newest trained weights that a snapshot of this core has, or None if there are none."""
+    if (model := core.strategy.model) is None:
+        return None
+    state = core.strategy.state
+    if spec.verb == "federate":
+        step = state.versions.number
+        named = SnapshotWeights(step, f"the snapshot of round {step:,}", model.arguments, model.weights)
+    elif spec.train is None:
+        step = core.state.batches_handled
+        named = SnapshotWeights(step, "the best model in its newest snapshot", model.arguments, model.weights)
+    elif is_resident(state.current):  # the current weights are on the workers, which have made further steps
+        step = state.step - sum(logged.checksum is not None for logged in state.exchange.log)
+        replica = state.exchange.snapshot.inputs
+        named = SnapshotWeights(step, f"the snapshot of step {step:,}", model.arguments, replica=dict(replica))
+    else:  # `model` may be an earlier, better version
+        named = SnapshotWeights(state.step, f"the snapshot of step {state.step:,}", model.arguments, state.current)
+    return named if named.step else None
 
 
 def _read_value(run: RecordedRun, point: RestorePoint, ref: Ref) -> Tensors:
@@ -138,12 +148,12 @@ def _read_value(run: RecordedRun, point: RestorePoint, ref: Ref) -> Tensors:
     return values.get(ref)
 
 
-def _read_replica(exchange: Any, read: Callable[[Ref], Tensors]) -> Tensors:
+def _read_replica(inputs: Mapping[str, Ref], read: Callable[[Ref], Tensors]) -> Tensors:
     import torch
 
     from ripieno.trainers.operations.all_reduce_replica import Replica
 
-    replica = Replica.load({name: read(ref) for name, ref in exchange.snapshot.inputs.items()}, torch.device("cpu"))
+    replica = Replica.load({name: read(ref) for name, ref in inputs.items()}, torch.device("cpu"))
     return replica.get_part("average" if replica.parts.get("average") else "weights")
 
 

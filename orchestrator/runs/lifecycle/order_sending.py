@@ -11,12 +11,12 @@ from typing import Annotated, Any
 import msgspec
 
 from ripieno.orchestrator.engine.core.messages import Answer, Order
+from ripieno.orchestrator.engine.journal.engine_presence import has_engine
 from ripieno.orchestrator.engine.storage.order_files import create_order, read_answer, read_orders, write_order
 from ripieno.orchestrator.engine.storage.run_lookup import find_run_anywhere
 from ripieno.orchestrator.errors import OrderRefused
+from ripieno.orchestrator.records.stored_run_reader import RecordedRun, list_stage_folders, read_run
 from ripieno.orchestrator.runs.replay.journal_replay import restore_stored_core
-from ripieno.orchestrator.runs.replay.run_status import has_engine
-from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, list_stage_folders, read_replayable
 from ripieno.orchestrator.spec.search_section import MAX_TRIALS
 
 POLL_S = 0.05
@@ -92,7 +92,7 @@ def _convert_to_json(value: Any) -> Any:
 def _find_search(folder: Path) -> RecordedRun:
     """Return the run or, for a chain, the latest search that it has started."""
     for stage in reversed(list_stage_folders(folder)):
-        if (run := read_replayable(stage)).spec.search is not None:
+        if (run := read_run(stage)).spec.search is not None:
             return run
     raise OrderRefused(f"{folder.name} has started no search, and only a search can be steered.")
 

@@ -2,37 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from itertools import islice
+from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple
 
 import structlog
 
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core import Core
-from ripieno.orchestrator.engine.core.messages import DEVICE, WORKER, Ref, Work, is_restored
+from ripieno.orchestrator.engine.core.messages import DEVICE, GIVEN, WORKER, Ref, Result, Work, is_restored
 from ripieno.orchestrator.engine.journal.code_version import get_code_version
-from ripieno.orchestrator.engine.journal.records import Ended
+from ripieno.orchestrator.engine.journal.records import Ended, Kept, Record
 from ripieno.orchestrator.engine.journal.snapshots import RestorePoint
+from ripieno.orchestrator.engine.outcomes.outcome_reading import OutcomeCursor
+from ripieno.orchestrator.engine.outcomes.outcome_records import HandledBatch
 from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import find_idle_refs, find_live_refs
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.errors import JournalDamaged, RunFailed, ValueMissing
+from ripieno.orchestrator.errors import DecisionMismatch, JournalDamaged, RunFailed, ValueMissing
+from ripieno.orchestrator.records.stored_snapshots import read_points
 from ripieno.orchestrator.runs.lifecycle.garbage_collection import collect_rarely
 from ripieno.orchestrator.runs.lifecycle.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.runs.lifecycle.run_folder_creation import describe_this_machine, end_journal
 from ripieno.orchestrator.runs.lifecycle.run_storage_handles import OpenRun
 from ripieno.orchestrator.runs.replay.dataset_change_detection import DataWatch
 from ripieno.orchestrator.runs.replay.journal_replay import (
+    can_replay,
     register_checksums,
-    require_same_decisions,
     restore,
 )
 from ripieno.orchestrator.runs.replay.lost_tensor_recomputation import Recomputation
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.runtime.workers.worker_process_setup import GPU
+from ripieno.orchestrator.text_formatting import format_duration
 from ripieno.orchestrator.tracking import Tracker
 from ripieno.trainers.tasks.source_code_hashes import find_changed_sources
 
-TRUNCATED_NOTE = "metrics that were discarded from the journal (keep_journal: since_snapshot)"
 CODE_CHANGED_NOTE = (
     "the run can continue with the changed Ripieno code, but new results may not be bit-identical to those of the "
     "original code"
@@ -45,31 +48,40 @@ DEVICE_CHANGED_NOTE = (
 _log = structlog.get_logger()
 
 
+class Restored(NamedTuple):
+    """A resumed run's core.
+
+    Attributes:
+        lost: The work that `recompute` must do before the core can run.
+        goes_back: The core has the state of a snapshot, because other code wrote the journal after it.
+    """
+
+    core: Core
+    lost: Recomputation
+    goes_back: bool
+
+
 @collect_rarely()  # collections would take most of the time that a large search's snapshots need
-def restore_core(run: OpenRun, tracker: Tracker | None) -> tuple[Core, Recomputation]:
+def restore_core(run: OpenRun) -> Restored:
     """Restore the core from the newest snapshot whose values can be read or recomputed.
-
-    Returns the core and the work that `recompute` must do before the core can run.
-
-    Events that MLflow may have missed are sent to `tracker` again.
 
     Raises:
         RunFailed: The journal leads to a failure.
-        DecisionMismatch: This code makes different decisions than the recorded ones.
-        BadInput: A task's trials would get other hyperparameters than those that they were trained with.
+        DecisionMismatch: Other code wrote a snapshot that this code cannot load.
         ValueMissing: An input of the run no longer exists.
     """
-    points = list(run.snapshots.points(run.journal))
-    _log_changes(run, points)
+    _log_changes(run)
     cause = ""
-    for number, point in enumerate(points[:-1]):
+    for point in read_points(run.recorded):
+        if point.state is None:
+            break
         try:
-            return _restore_from(run, points[number:], tracker)
+            return _restore_from(run, point)
         except ValueMissing as missing:
             Warn.RECOVERED.emit("snapshot_passed_over", wakes=point.batches, reason=str(missing))
             cause = cause or str(missing).rstrip(".")
     try:
-        return _restore_from(run, points[-1:], tracker)
+        return _restore_from(run, point)
     except JournalDamaged as damaged:
         if not cause and run.spec.keep_journal == "all":
             raise
@@ -78,21 +90,48 @@ def restore_core(run: OpenRun, tracker: Tracker | None) -> tuple[Core, Recomputa
         raise JournalDamaged(damaged.file, damaged.offset, reason) from damaged
 
 
-def _restore_from(run: OpenRun, points: Sequence[RestorePoint], tracker: Tracker | None) -> tuple[Core, Recomputation]:
-    """Restore the core from `points[0]`, the newest of the given points."""
-    point, core = points[0], build_core(run.spec)
-    if tracker:
-        _backfill_tracker(run, points, tracker)
+def _restore_from(run: OpenRun, point: RestorePoint) -> Restored:
+    """Replay the journal after a point or, if this code decides differently, go back to that point."""
+    if can_replay(point):
+        try:
+            return _replay_from(run, point, run.journal.records(point.since), goes_back=False)
+        except DecisionMismatch as mismatch:
+            if mismatch.stored_version == mismatch.current_version:
+                raise
+    inputs = (record for record in run.journal.records(point.since) if _replaces_input(record))
+    return _replay_from(run, point, inputs, goes_back=True)
+
+
+def _replaces_input(record: Record) -> bool:
+    return isinstance(record, Kept) and all(ref.startswith(GIVEN) for ref in record.checksums)
+
+
+def _replay_from(run: OpenRun, point: RestorePoint, records: Iterable[Record], *, goes_back: bool) -> Restored:
+    core = build_core(run.spec)
     run.values.register_checksums({**run.started.given, **point.checksums})
     try:
-        records = register_checksums(run.journal.records(point.since), run.values)
-        lineage = restore(core, records, point, run.started.code, [tracker] if tracker else [])
-        needed = {ref for ref in find_live_refs(core) if is_restored(ref)}
-        run.shared.remove(set(run.shared.names()) - needed)  # drop a killed engine's unreferenced values
-        return core, lineage.plan(needed, run.values, find_idle_refs(core, run.values))
+        lineage = restore(core, register_checksums(records, run.values), point, run.started.code)
     except RunFailed as failed:  # the previous engine was killed before it recorded the failure
         end_journal(run.journal, Ended("failed", failed.reason, "", core.state.decisions))
         raise
+    needed = {ref for ref in find_live_refs(core) if is_restored(ref)}
+    run.shared.remove(set(run.shared.names()) - needed)  # drop a killed engine's unreferenced values
+    return Restored(core, lineage.plan(needed, run.values, find_idle_refs(core, run.values)), goes_back)
+
+
+def log_repeated_work(run: OpenRun, core: Core) -> None:
+    """Say what was done after the snapshot to which the core has gone back."""
+    handled, results, steps, ended_s = core.state.batches_handled, 0, 0, core.state.now_s
+    for record in OutcomeCursor(run.files.outcomes, handled).read():
+        if isinstance(record, HandledBatch) and record.number > handled:
+            events, leased = record.batch.events, record.actions.leased
+            results += sum(isinstance(event, Result) and not event.failure for event in events)
+            results += sum(times.gradients for times in leased)
+            steps, ended_s = steps + len(record.actions.closed), record.batch.now_s
+    repeated_s = round(ended_s - core.state.now_s, 1)
+    work = f"{results:,} results" + (f" in {steps:,} steps or rounds" if steps and not run.spec.search else "")
+    so = f"{work}, which took {format_duration(repeated_s)}, are repeated" if results else "no work is repeated"
+    Warn.RECOVERED.emit("resumed_from_snapshot", results=results, steps=steps, repeated_s=repeated_s, so=so)
 
 
 def require_same_data(watch: DataWatch, executor: DirectExecutor) -> None:
@@ -128,11 +167,11 @@ def recompute(recomputation: Recomputation, executor: DirectExecutor, keep: Coll
 def recover_values(run: OpenRun, executor: DirectExecutor, cause: str, lost: Collection[Ref]) -> None:
     """Recompute values that were lost with `cause`, from the newest usable snapshot. Raises RunFailed."""
     live, problem = {*map(Ref, run.shared.names()), *lost}, ""
-    for point in run.snapshots.points(run.journal):
+    for point in filter(can_replay, read_points(run.recorded)):
         try:
             lineage = restore(build_core(run.spec), run.journal.records(point.since), point, run.started.code)
             return recompute(lineage.plan(lost, run.values), executor, live, cause)
-        except (ValueMissing, JournalDamaged) as error:
+        except (ValueMissing, JournalDamaged, DecisionMismatch) as error:
             problem = problem or str(error)
     raise RunFailed(
         f"weights or optimizer state were lost with {cause}, and cannot be recomputed: {problem.rstrip('.')}. "
@@ -140,17 +179,16 @@ def recover_values(run: OpenRun, executor: DirectExecutor, cause: str, lost: Col
     )
 
 
-def _backfill_tracker(run: OpenRun, points: Sequence[RestorePoint], tracker: Tracker) -> None:
-    """Send the tracker the events before `points[0]` that MLflow missed during an outage or an engine crash."""
-    recorded_s, until = tracker.recorded_s, points[0]
-    since = next(point for point in points if point.now_s <= recorded_s)
-    if since is until:
-        return
-    records = islice(run.journal.records(since.since), until.since - since.since)
-    try:
-        restore(build_core(run.spec), records, since, run.started.code, [tracker])
-    except JournalDamaged:
-        tracker.note_missing(TRUNCATED_NOTE)
+def backfill_tracker(run: OpenRun, tracker: Tracker) -> None:
+    """Send the tracker the outcomes that MLflow may have missed, during an outage or since the last snapshot."""
+    recorded_s = tracker.recorded_s
+    since = next(point.batches for point in read_points(run.recorded) if point.now_s <= recorded_s)
+    cursor = OutcomeCursor(run.files.outcomes, since)
+    for record in cursor.read():
+        if isinstance(record, HandledBatch) and record.number > since:
+            tracker.observe(record.batch, record.actions)
+    if cursor.problems:
+        tracker.note_missing(f"some metrics, because {cursor.problems[0]}")
 
 
 def log_device_change(run: OpenRun, core: Core, device: str) -> None:
@@ -169,14 +207,12 @@ def _get_first_device(run: OpenRun) -> str:
     return str(fingerprint.get("device", "cpu")) if isinstance(fingerprint, Mapping) else "cpu"
 
 
-def _log_changes(run: OpenRun, points: Sequence[RestorePoint]) -> None:
-    """Log changes to the machine, Ripieno or the task since the run started. Raises DecisionMismatch."""
+def _log_changes(run: OpenRun) -> None:
+    """Log changes to the machine, Ripieno or the task since the run started."""
     original, current = run.started.code, get_code_version()
     before, now = run.started.fingerprint, describe_this_machine(_get_first_device(run), run.spec)
     if now != before and describe_this_machine(_get_first_device(run)) != before:  # earlier releases always asked torch
         Warn.ROUNDING.emit("other_machine", before=before, now=now, so="results may differ by rounding")
-    if not {original.decides, (points[0].code or original).decides} <= {current.decides}:
-        require_same_decisions(run.spec, run.journal, points, original)
     if original != current:
         Warn.ROUNDING.emit("other_code", before=str(original), now=str(current), so=CODE_CHANGED_NOTE)
     if not run.spec.task:

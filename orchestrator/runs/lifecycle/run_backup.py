@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import contextmanager, suppress
 from itertools import chain
+from pathlib import Path
 from shutil import copy2, rmtree
 from threading import Condition, Thread
 
@@ -21,6 +22,7 @@ import structlog
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.journal.backup import BackupRecord, JournalBackup, read_backup_record
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
+from ripieno.orchestrator.engine.outcomes.outcome_log import list_parts
 from ripieno.orchestrator.engine.storage.checkpoint_folders import CheckpointFolders
 from ripieno.orchestrator.engine.storage.file_store import OUTAGE_S, RETRY_S, STOPPED_S, Storage, retry_storage
 from ripieno.orchestrator.engine.storage.folder_mirror import FolderMirror, list_files
@@ -238,6 +240,11 @@ class _Uploader(Backup):
             for parent, _, names in os.walk(self._files.values / ref):
                 yield from (os.path.relpath(f"{parent}/{name}", root) for name in names)
 
+    def _may_grow(self, file: Path) -> bool:
+        """Return whether a file is the last part of the outcome log, which needs a copy to stay as it is."""
+        outcomes = self._files.outcomes
+        return file.parent == outcomes and [file] == [part.path for part in list_parts(outcomes)[-1:]]
+
     @contextmanager
     def _pin_files(self, segments: Sequence[str]) -> Iterator[Sequence[str]]:
         """Link the journal, and then the files that it may refer to. Yield the names of the latter."""
@@ -250,7 +257,7 @@ class _Uploader(Backup):
             for name in chain(segments, (name for name in self._list_files() if name.partition("/")[0] not in own)):
                 (pinned / name).parent.mkdir(parents=True, exist_ok=True)
                 try:
-                    if name == self._files.trial_log.name:  # it would grow during its upload
+                    if self._may_grow(root / name):
                         copy2(root / name, pinned / name)
                     else:
                         os.link(root / name, pinned / name)

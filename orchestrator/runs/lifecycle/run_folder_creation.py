@@ -21,12 +21,12 @@ from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.engine.storage.withheld_values import save_spec
 from ripieno.orchestrator.errors import RunExists, RunExistsInStorage
+from ripieno.orchestrator.records.summary.model_hash_verification import are_models_unchanged
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.existing_run_detection import clean_up_failed_start, has_started
 from ripieno.orchestrator.runs.replay.restore_backup import has_backup
 from ripieno.orchestrator.runtime.models.model_ancestry import save_trained_samples
-from ripieno.orchestrator.runtime.summary.model_hash_verification import are_models_unchanged
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.user_code.import_path import list_user_folders
 from ripieno.orchestrator.runtime.user_code.kept_code import get_code_commit
 from ripieno.orchestrator.runtime.workers.python_hash_seed import get_hash_seed

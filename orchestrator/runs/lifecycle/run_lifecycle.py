@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
@@ -11,6 +11,7 @@ from pathlib import Path
 
 import structlog
 
+from ripieno._shared.run_format import FORMAT
 from ripieno._shared.warning_kinds import emit_declared
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.engine.core import Core
@@ -19,7 +20,8 @@ from ripieno.orchestrator.engine.core.messages import DEVICE, TRACKING, Actions,
 from ripieno.orchestrator.engine.journal.backup import read_backup_record
 from ripieno.orchestrator.engine.journal.code_version import get_code_version
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
-from ripieno.orchestrator.engine.journal.records import Ended, Record, Resumed
+from ripieno.orchestrator.engine.journal.records import Ended, Resumed, Snapshot
+from ripieno.orchestrator.engine.outcomes.outcome_records import EngineStart
 from ripieno.orchestrator.engine.storage.file_store import Storage
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder, get_shared_memory_path, locate_part
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files
@@ -30,8 +32,21 @@ from ripieno.orchestrator.engine.worker_pools.export_storage import ExportStorag
 from ripieno.orchestrator.engine.worker_pools.in_process_pool import DebugPool
 from ripieno.orchestrator.engine.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.engine.worker_pools.worker_demand import DemandPublisher
-from ripieno.orchestrator.errors import DataChanged, JournalDamaged, NoPlace, RunFailed
+from ripieno.orchestrator.errors import DataChanged, NoPlace, RunFailed
+from ripieno.orchestrator.records.migrations.conversion import convert_in_place
+from ripieno.orchestrator.records.statistics.run_statistics import Summary
+from ripieno.orchestrator.records.statistics.time_saved import estimate_time_saved
+from ripieno.orchestrator.records.stored_outcomes import OutcomeFollower
+from ripieno.orchestrator.records.stored_run_reader import (
+    RecordedRun,
+    read_run,
+    require_folders,
+    require_records,
+)
 from ripieno.orchestrator.records.stored_specs import parse_stored
+from ripieno.orchestrator.records.summary.model_hash_verification import hash_model_files
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.advisor_attachment import attach_advisor
 from ripieno.orchestrator.runs.lifecycle.callback_runner import CallbackRunner
 from ripieno.orchestrator.runs.lifecycle.checkpoint_freeing import (
@@ -57,10 +72,14 @@ from ripieno.orchestrator.runs.lifecycle.final_artifacts import (
 )
 from ripieno.orchestrator.runs.lifecycle.final_status_reporting import TRACKER_TIMEOUT_S, RunEnd, report_outcome
 from ripieno.orchestrator.runs.lifecycle.memory_monitor import MemoryMonitor
+from ripieno.orchestrator.runs.lifecycle.newest_checkpoint_lookup import name_weights
 from ripieno.orchestrator.runs.lifecycle.order_inbox import OrderInbox
+from ripieno.orchestrator.runs.lifecycle.outcome_recording import OutcomeRecorder, record_outcomes
 from ripieno.orchestrator.runs.lifecycle.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.runs.lifecycle.restore_from_journal import (
+    backfill_tracker,
     log_device_change,
+    log_repeated_work,
     recompute,
     recover_values,
     require_same_data,
@@ -81,7 +100,6 @@ from ripieno.orchestrator.runs.lifecycle.run_folder_creation import (
 from ripieno.orchestrator.runs.lifecycle.run_storage_handles import OpenRun, open_run
 from ripieno.orchestrator.runs.lifecycle.stop_signal import NeverStop, Stop
 from ripieno.orchestrator.runs.lifecycle.trial_publishing import publish_finished_trials, publish_trials
-from ripieno.orchestrator.runs.lifecycle.whole_run_statistics import TrainingStatistics, load_statistics
 from ripieno.orchestrator.runs.lifecycle.worker_log_collection import RunOutput
 from ripieno.orchestrator.runs.lifecycle.worker_release import ReportRelease, ignore_release, release_workers
 from ripieno.orchestrator.runs.lifecycle.worker_start import (
@@ -91,22 +109,10 @@ from ripieno.orchestrator.runs.lifecycle.worker_start import (
     check_replacements,
 )
 from ripieno.orchestrator.runs.replay.dataset_change_detection import DataWatch
-from ripieno.orchestrator.runs.replay.journal_replay import ReplayCheck
 from ripieno.orchestrator.runs.replay.mlflow_sync import retry_registration
-from ripieno.orchestrator.runs.replay.stored_run_reader import (
-    RecordedRun,
-    read_replayable,
-    require_folders,
-    require_records,
-)
 from ripieno.orchestrator.runs.state_machine_factory import build_core
-from ripieno.orchestrator.runs.statistics.run_statistics import Summary
-from ripieno.orchestrator.runs.statistics.time_saved import estimate_time_saved
 from ripieno.orchestrator.runs.verb_registry import Verb, get_verb
 from ripieno.orchestrator.runtime.models.previous_stage_artifacts import resolve_previous
-from ripieno.orchestrator.runtime.summary.model_hash_verification import hash_model_files
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.user_code.callback_api import Callback
 from ripieno.orchestrator.runtime.user_code.import_path import list_script_folders
 from ripieno.orchestrator.runtime.user_code.kept_code import keep_new_code, keep_resumed_code, use_run_code
@@ -135,12 +141,6 @@ SLOW_S = 5.0
 """A snapshot that takes longer is logged."""
 
 _log = structlog.get_logger()
-
-
-TRUNCATED_NOTE = (
-    "this summary omits the rounds, timings and workers from before the last resume, because "
-    "`keep_journal: since_snapshot` deleted their records"
-)
 
 
 @private_files()
@@ -223,7 +223,7 @@ def resume(
         JournalHeld: Another engine is running it.
         JournalDamaged: Neither a valid snapshot nor a complete journal remains.
     """
-    recorded = read_replayable(folder)
+    recorded = read_run(folder)
     files = RunFolder(recorded.files.path.absolute())
     require_folders(files)  # report damage before writing anything
     if (before := load_outcome(files.path)) is None or not before.is_trained:
@@ -233,6 +233,8 @@ def resume(
         (last,) = journal.records(since=journal.position - 1)
         if (outcome := get_done_outcome(last, files)) is not None:
             return complete_done_run(recorded, journal, outcome, stop or bool)
+        if recorded.format < FORMAT:
+            convert_in_place(files, started, recorded.spec, recorded.format)
         is_trained = isinstance(last, Ended) and last.outcome == "done"  # new code would not fit its weights
         scripts = _list_script_folders(recorded.spec, started.folder)
         use_code = use_run_code if is_trained else partial(keep_resumed_code, others=scripts)
@@ -293,10 +295,9 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
     if run.spec.of_files:
         return _run_file_merge(run, hooks)
     ending, resumed, session_summary = RunEnd("interrupted"), core is None, Summary()
-    statistics = load_statistics(run)
     tracker = _start_tracker(run, hooks.fork_server)
     callbacks = CallbackRunner(run, hooks.callbacks)
-    recording: list[Observer] = [*([] if statistics else [session_summary]), *([tracker] if tracker else [])]
+    recording: list[Observer] = [session_summary, *([tracker] if tracker else [])]
     executor = DirectExecutor(run.spec, run.started.paths, run.values)
     writer = ModelWriter(executor)
     preloader = ResultPreloader(run.verb.result_modules)
@@ -304,13 +305,13 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
         hooks.fork_server.name if hooks.fork_server else None, get_shared_memory_path(run.files.path)
     )
     output = RunOutput(run.files, serve_checkpoints(run), receive_outputs(run.started, run.spec, run.files))
-    with memory, output, ExitStack() as workers:
+    with memory, output, ExitStack() as logging, ExitStack() as workers:
         release = partial(release_workers, workers, hooks.report_release, run.started)
         for notice in run.verb.notices(run.spec):
             emit_declared(notice)
         try:
             with keep_missed_calls():
-                restored, lost = (core, None) if core else restore_core(run, tracker)
+                restored, lost, goes_back = (core, None, False) if core else restore_core(run)
             name = run.started.parent or run.files.run
             data_watch = DataWatch(run.spec, run.files.path, restored, run=name, is_resumed=resumed)
             # the workers of a finished run still describe its model
@@ -330,8 +331,13 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
                 executor.execute_here = pool.executor
             start_reporter.report_beginning()
             core = restored
+            if goes_back:
+                log_repeated_work(run, core)
+            outcomes = logging.enter_context(record_outcomes(run, core))
+            if resumed and tracker:
+                backfill_tracker(run, tracker)
             if resumed and core.finished:
-                publish_finished_trials(run, core.strategy)
+                publish_finished_trials(run, outcomes.log, core.strategy)
             if tracker:
                 tracker.follow(run.verb.children(run.spec, core.strategy))
             watching = [*hooks.observers, *recording, callbacks, preloader, WarningLog(run.verb, core.strategy)]
@@ -344,7 +350,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
                 pool is None
                 or core.finished
                 or _drive_core(
-                    run, core, pool, hooks.stop, watching, callbacks, statistics, executor, resumed_on=device
+                    run, core, pool, hooks.stop, watching, callbacks, outcomes, executor, device, goes_back=goes_back
                 )
             ):
                 ending = RunEnd("done")
@@ -380,9 +386,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             if core is not None:  # otherwise the restore failed and the journal is unchanged
                 end_journal(run.journal, _build_end_record(run, ending, core, failed.reason))
         release(ending.outcome)
-    summary = statistics.history.summary if statistics else session_summary
-    if resumed and not statistics:
-        summary = _summarize_whole_run(run, ending, session_summary)
+    summary = _summarize_whole_run(run, ending) if resumed else session_summary
     if run.verb.detects_stragglers:
         with ending.tolerate_failure("the time saved by backup workers"):
             summary.time_saved = estimate_time_saved(run.spec, summary.full_quorum)
@@ -448,23 +452,28 @@ def _drive_core(
     stop: Stop,
     watching: Sequence[Observer],
     callbacks: CallbackRunner,
-    statistics: TrainingStatistics | None,
+    outcomes: OutcomeRecorder,
     executor: DirectExecutor,
-    *,
     resumed_on: str,
+    *,
+    goes_back: bool,
 ) -> bool:
     """Drive the core. Return True if it finished, or False if it was stopped and snapshotted.
 
-    `resumed_on` is the workers' device if the run is being resumed, and otherwise "".
+    `resumed_on` is the workers' device if the run is being resumed, and otherwise "". With `goes_back`, the core has
+    the state of a snapshot, and not that of the journal's end.
     """
+    follows_kill = bool(resumed_on) and _was_killed(run, core)
+    if goes_back:  # the next snapshot must not replace a stored one
+        core.state.batches_handled = run.journal.position
+    now = format_now() if resumed_on else run.started.started_at
+    outcomes.log.append(EngineStart(core.state.batches_handled, now, follows_kill))
     if resumed_on:
         sources = hash_sources(run.spec.task)
         record = Resumed(
-            run.journal.fence, describe_this_machine(resumed_on, run.spec), format_now(), get_code_version(), sources
+            run.journal.fence, describe_this_machine(resumed_on, run.spec), now, get_code_version(), sources
         )
         run.journal.append(record)
-        if statistics:
-            statistics.history.summary.failovers.observe_record(record)
         reconcile(core, pool)
     federate = run.spec.federate  # client state leaves memory with snapshots, whose cost then grows with the interval
     spills = federate and federate.keeps_client_values and federate.part <= RARELY_SAMPLED
@@ -474,7 +483,7 @@ def _drive_core(
     inbox = OrderInbox(run, core)
     with (
         inbox.watch(pool.interrupt),
-        publish_trials(run.spec, run.files, core.strategy) as publishers,
+        publish_trials(run.spec, outcomes.log, core.strategy) as publishers,
         attach_choice_threads(core.choices, pool.interrupt, is_enabled=has_threads) as threads,
         attach_advisor(run, core.strategy, pool, stop, is_resumed=bool(resumed_on)) as is_stopped_for_advisor,
         ThreadPoolExecutor(1, thread_name_prefix="snapshot") as writer,
@@ -492,7 +501,7 @@ def _drive_core(
         engine = Engine(
             core, pool, run.journal, run.values, run.snapshots, interval.is_due, watching, on_snapshot, background
         )
-        engine.statistics = statistics
+        engine.outcomes, engine.name_weights = outcomes, partial(name_weights, run.spec, core)
         if search and search.advisor == "tune":  # its searcher can only be pickled while it is idle
             engine.snapshot_due = lambda batch: interval.is_due(batch) and not threads.postpones_snapshot()
         engine.take_orders = inbox.take
@@ -510,6 +519,8 @@ def _drive_core(
                 return True
             return not core.strategy.can_stop and bool(callbacks.stop_request and core.state.stopped_by)
 
+        if goes_back:  # a later resume starts here, and skips the records of the other code
+            engine.snapshot()
         with freeze_gc():
             done = engine.run(is_stopped) or engine.finish_gracefully()
         if done and isinstance(pool, RemotePool):
@@ -518,20 +529,23 @@ def _drive_core(
     return done
 
 
+def _was_killed(run: OpenRun, core: Core) -> bool:
+    """Return whether the previous engine ended with neither a snapshot of its last state nor an end record."""
+    (last,) = run.journal.records(since=run.journal.position - 1)
+    return not (isinstance(last, Ended) or (isinstance(last, Snapshot) and last.batches == core.state.batches_handled))
+
+
 def _build_end_record(run: OpenRun, ending: RunEnd, core: Core, reason: str = "") -> Ended:
     models = hash_model_files(run.files) if ending.weights_sha256 else {}
     return Ended(ending.outcome, reason, ending.weights_sha256, core.state.decisions, models)
 
 
-def _summarize_whole_run(run: OpenRun, ending: RunEnd, session_summary: Summary) -> Summary:
-    """Summarize the whole run from its journal, including the part that earlier engines ran."""
-    try:
-        return summarize_journal(run.spec, run.journal.records(), build_core(run.spec))
-    except JournalDamaged:
-        if run.spec.keep_journal == "all":
-            raise
-        ending.missing.append(("not counted", TRUNCATED_NOTE))
-        return session_summary
+def _summarize_whole_run(run: OpenRun, ending: RunEnd) -> Summary:
+    """Summarize the whole run from its outcomes, including the part that earlier engines ran."""
+    follower = OutcomeFollower(run.recorded, Summary)
+    follower.read_new_records()
+    ending.missing += [("not counted", problem) for problem in follower.problems]
+    return follower.observer
 
 
 def _start_tracker(run: OpenRun, fork_server: ForkServer | None) -> Tracker | None:
@@ -539,13 +553,6 @@ def _start_tracker(run: OpenRun, fork_server: ForkServer | None) -> Tracker | No
         return None
     destination = get_destination(run.spec, run.files, run.started)
     return Tracker.start(run.started, run.files.path, destination, fork_server)
-
-
-def summarize_journal(spec: Spec, records: Iterable[Record], core: Core | None = None) -> Summary:
-    """Replay a whole journal into a summary. Cost: about 50 µs per result, plus repeating each decision."""
-    summary = Summary()
-    ReplayCheck(core or build_core(spec), [summary], summary.failovers.observe_record).run(records)
-    return summary
 
 
 class SnapshotInterval:

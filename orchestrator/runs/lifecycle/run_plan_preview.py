@@ -21,11 +21,11 @@ from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFail
 from ripieno.orchestrator.errors import NoPlace, RunFailed
 from ripieno.orchestrator.merge.streaming_merge_plan import build_merge_plan
 from ripieno.orchestrator.records.stored_specs import parse_stored
+from ripieno.orchestrator.records.summary.run_outcome_types import Plan
 from ripieno.orchestrator.runs.preflight.check_cluster_capacity import require_capacity
 from ripieno.orchestrator.runs.preflight.memory_estimate import estimate_memory
 from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.runtime.models.previous_stage_artifacts import map_previous_files
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Plan
 from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
 from ripieno.orchestrator.runtime.workers.resource_reservations import list_initial_resources

@@ -14,6 +14,7 @@ from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.shared_memory_cleanup import reap
 from ripieno.orchestrator.engine.core.messages import GIVEN, Ref
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
+from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.journal.snapshots import Snapshots
 from ripieno.orchestrator.engine.storage.file_store import Storage
@@ -27,6 +28,7 @@ from ripieno.orchestrator.engine.storage.run_folder import (
 from ripieno.orchestrator.engine.tensor_store.memory_budget import MemoryBudget
 from ripieno.orchestrator.engine.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.records.stored_run_reader import RecordedRun
 from ripieno.orchestrator.runs.lifecycle.run_backup import Backup
 from ripieno.orchestrator.runs.verb_registry import Verb, get_verb
 from ripieno.orchestrator.runtime.models.previous_stage_artifacts import map_previous_files
@@ -61,6 +63,11 @@ class OpenRun:
     @property
     def verb(self) -> Verb:
         return get_verb(self.spec)
+
+    @property
+    def recorded(self) -> RecordedRun:
+        """The run as readers see it."""
+        return RecordedRun(self.files, JournalReader(self.files.journal, self.files.run), self.started, self.spec)
 
     def local(self) -> LocalTask:
         """Load the run's task in this process."""

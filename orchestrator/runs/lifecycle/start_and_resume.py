@@ -12,6 +12,10 @@ from typing import Protocol, TypeAlias
 from ripieno.orchestrator.engine.core.engine_interfaces import Observer
 from ripieno.orchestrator.engine.storage.private_working_directory import PrivateDirectory
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.records.migrations.first_release import is_first_release
+from ripieno.orchestrator.records.stored_run_reader import RecordedRun, read_run
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle import run_lifecycle
 from ripieno.orchestrator.runs.lifecycle.controller_heartbeat import send_heartbeats
 from ripieno.orchestrator.runs.lifecycle.existing_run_detection import has_started
@@ -22,11 +26,8 @@ from ripieno.orchestrator.runs.location.decision import choose_location
 from ripieno.orchestrator.runs.location.entry_points import STORED_RUN, Call
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.preflight.check_cluster_capacity import make_capacity_check, require_capacity
-from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, read_run
 from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.runtime.environment.environment_activation import activate_environment
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.user_code.callback_api import Callback
 from ripieno.orchestrator.runtime.workers.python_hash_seed import ensure_hash_seed
 from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
@@ -81,7 +82,7 @@ def resume_run(
     Raises:
         NoPlace: The cluster cannot hold the run. See also `run_lifecycle.resume`.
     """
-    if run.journal.is_first_release():
+    if is_first_release(run.files):
         return _continue_first_release(run, prestart, watch)
     ensure_hash_seed(run.started.hash_seed)
     folder, before = run.files.path, load_outcome(run.files.path)

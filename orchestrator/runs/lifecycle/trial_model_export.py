@@ -14,16 +14,16 @@ from typing import Any
 
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.engine.core.messages import Ref
-from ripieno.orchestrator.engine.journal.snapshots import Snapshots
 from ripieno.orchestrator.engine.storage.file_store import Storage
 from ripieno.orchestrator.engine.storage.run_folder import get_shared_memory_path, locate_part
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.errors import BadInput, ValueMissing
+from ripieno.orchestrator.records.stored_run_reader import RecordedRun, read_run
+from ripieno.orchestrator.records.stored_snapshots import read_points
+from ripieno.orchestrator.records.stored_trials import read_stored_trials
 from ripieno.orchestrator.runs.lifecycle.checkpoint_writing import ModelWriter
 from ripieno.orchestrator.runs.lifecycle.recovery_and_export_executor import DirectExecutor
-from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, read_replayable
-from ripieno.orchestrator.runtime.models.stored_trials import read_stored_trials
 from ripieno.orchestrator.runtime.models.trial_checkpoints import ATTEMPTS, RETRY_S
 from ripieno.orchestrator.runtime.user_code.kept_code import use_run_code
 from ripieno.orchestrator.runtime.user_code.working_directory import use_original_directory
@@ -33,7 +33,7 @@ from ripieno.trainers.weights.worker_local_tensor_placeholder import is_remote_r
 
 def export_best_trials(folder: Path, top: int, target: Path) -> None:
     """Create `target` with the files RANK-trial-NUMBER.safetensors. Raises BadInput or WorkFailed."""
-    run = read_replayable(folder)
+    run = read_run(folder)
     with (
         use_original_directory(run.started),
         use_run_code(run.files, run.started),
@@ -53,7 +53,9 @@ def _read_best(run: RecordedRun, top: int) -> tuple[MemoryValues, list[tuple[int
     """Return the run's stored values, and the number, weights and model arguments of its best trials."""
     for _ in range(ATTEMPTS):
         values = _open_values(run)
-        log = read_stored_trials(run.files).log
+        stored = read_stored_trials(run.files)
+        stored.require_all()
+        log = stored.log
         best = []
         with suppress(ValueMissing):
             for trial in log.ranking[:top]:
@@ -68,7 +70,7 @@ def _read_best(run: RecordedRun, top: int) -> tuple[MemoryValues, list[tuple[int
 
 
 def _open_values(run: RecordedRun) -> MemoryValues:
-    point = next(Snapshots(run.files.snapshots).points(run.journal))
+    point = next(read_points(run))
     persisted = PersistedValues(Storage(locate_part("values", run.spec.storage, run.files)))
     kept = PersistedValues(Storage(locate_part("kept", run.spec.storage, run.files)))
     values = MemoryValues(persisted, kept)

@@ -1,17 +1,15 @@
-"""The observer that keeps a search's trial log current."""
+"""The observer that keeps a search's trials current in its outcome log."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from math import inf
 from typing import TYPE_CHECKING, cast
 
-from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
 from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
-from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.orchestrator.engine.storage.trial_log import TrialLogWriter, TrialUpdate
+from ripieno.orchestrator.engine.outcomes.outcome_log import OutcomeLogWriter
+from ripieno.orchestrator.engine.outcomes.outcome_records import TrialUpdate
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.runs.lifecycle.advisor_attachment import load_advisor
 from ripieno.orchestrator.runs.lifecycle.run_storage_handles import OpenRun
@@ -23,51 +21,37 @@ from ripieno.orchestrator.spec import Spec
 if TYPE_CHECKING:
     from ripieno.orchestrator.search.tune.tune_advisor import TuneAdvisor
 
-RETRY_S = 30.0
-
 
 class TrialPublisher:
-    """Writes all trials when the engine starts, and then the changes of each event batch.
+    """Writes all trials when the engine starts, and then the changes of each event batch."""
 
-    A failed write is logged and repeated later; the search continues.
-    """
-
-    def __init__(self, spec: Spec, files: RunFolder, strategy: Strategy) -> None:
-        self._strategy = strategy
+    def __init__(self, spec: Spec, log: OutcomeLogWriter, strategy: Strategy) -> None:
+        self._strategy, self._log = strategy, log
         self._is_tune = spec.search is not None and spec.search.advisor == "tune"
         self._changes = TrialChanges(spec, strategy)
-        self._writer = TrialLogWriter(files.trial_log)
-        self._now_s = 0.0
-        self._rewrite_s = -inf  # the time from which all trials are due; inf while the file is current
+        self._has_started = False
 
     def start_clock(self, now_s: float) -> None:
-        self._now_s = now_s
-        if now_s >= self._rewrite_s:
+        if not self._has_started:
             self.publish_all()
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         if batch.orders:  # an order may change any trial
-            self._rewrite_s = -inf
-        self.start_clock(batch.now_s)
-        if self._rewrite_s == inf and (update := self._changes.describe_changes()):
-            self._write(update, is_whole=False)
+            self.publish_all()
+        elif update := self._changes.describe_changes():
+            self._write(update)
 
     def publish_all(self) -> None:
-        self._write(self._changes.describe_all(), is_whole=True)
+        self._has_started = True
+        self._write(self._changes.describe_all())
 
-    def _write(self, update: TrialUpdate, *, is_whole: bool) -> None:
+    def _write(self, update: TrialUpdate) -> None:
         if isinstance(self._strategy, AdvisedTrials) and self._is_tune:
-            cast("TuneAdvisor", self._strategy.advisor).add_records(update, is_whole=is_whole)
-        write = self._writer.replace if is_whole else self._writer.append
-        try:
-            write(update)
-            self._rewrite_s = inf
-        except OSError as error:
-            self._rewrite_s = self._now_s + RETRY_S
-            Warn.DELAYED.emit("training_warning", message=f"the table of the trials so far is out of date: {error}")
+            cast("TuneAdvisor", self._strategy.advisor).add_records(update, is_whole=update.is_whole)
+        self._log.append_trials(update)
 
 
-def publish_finished_trials(run: OpenRun, strategy: Strategy) -> None:
+def publish_finished_trials(run: OpenRun, log: OutcomeLogWriter, strategy: Strategy) -> None:
     """Publish the trials of a search whose last engine was killed after its last event batch."""
     if (search := run.spec.search) is None:
         return
@@ -78,16 +62,16 @@ def publish_finished_trials(run: OpenRun, strategy: Strategy) -> None:
         advisor.lifecycle.user.callbacks = []
         advisor.close(is_finished=True)
         strategy.advisor = advisor
-    TrialPublisher(run.spec, run.files, strategy).publish_all()
+    TrialPublisher(run.spec, log, strategy).publish_all()
 
 
 @contextmanager
-def publish_trials(spec: Spec, files: RunFolder, strategy: Strategy) -> Iterator[list[TrialPublisher]]:
+def publish_trials(spec: Spec, log: OutcomeLogWriter, strategy: Strategy) -> Iterator[list[TrialPublisher]]:
     """Yield the observer of a search, or none for another run. Write all trials again after a stop, failure or end."""
     if spec.search is None:
         yield []
         return
-    publisher = TrialPublisher(spec, files, strategy)
+    publisher = TrialPublisher(spec, log, strategy)
     try:
         yield [publisher]
     except RunFailed:  # any other exception may leave the strategy inside an event batch

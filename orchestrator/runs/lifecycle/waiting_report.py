@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import asdict
 
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Waiting
+from ripieno.orchestrator.records.statistics.waiting_statistics import WaitingStatistics
+from ripieno.orchestrator.records.summary.run_outcome_types import Waiting
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.train.balance_estimate import describe_balance
-from ripieno.orchestrator.train.waiting_statistics import WaitingStatistics
 
 MIN_STEPS = 10  # to tell a slow worker from a pause
 MIN_SHARE = 0.1  # of the steps' time, for a cause to get a remedy

@@ -16,7 +16,7 @@ from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.storage.code_copies import find_latest_version, read_copy
 from ripieno.orchestrator.engine.storage.run_lookup import find_run, is_another_users
 from ripieno.orchestrator.errors import RipienoError
-from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, read_run
+from ripieno.orchestrator.records.stored_run_reader import RecordedRun, read_run
 from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.runtime.user_code.import_path import list_user_folders
 from ripieno.orchestrator.runtime.user_code.kept_code import (

@@ -1,1 +1,1 @@
-"""Reading, inspecting and replaying stored runs."""
+"""Replaying stored runs, and copying them: to bundles, exports and MLflow, and from backups."""

@@ -12,10 +12,10 @@ from ripieno.orchestrator.engine.storage.private_working_directory import Privat
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import find_run_anywhere
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.records.stored_run_reader import find_model_folder, list_stage_folders, read_run
+from ripieno.orchestrator.records.summary.model_hash_verification import verify_model_file
 from ripieno.orchestrator.runs.location.decision import choose_location
 from ripieno.orchestrator.runs.location.entry_points import DOWNLOAD, Call
-from ripieno.orchestrator.runs.replay.stored_run_reader import find_model_folder, list_stage_folders, read_run
-from ripieno.orchestrator.runtime.summary.model_hash_verification import verify_model_file
 from ripieno.orchestrator.spec import Spec
 
 OUTPUTS = "outputs"

@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from pathlib import Path
 
+from ripieno._shared.run_format import FORMAT
 from ripieno.orchestrator.engine.core import Core
-from ripieno.orchestrator.engine.core.engine_interfaces import Journal, Observer, Values
-from ripieno.orchestrator.engine.core.messages import NO_ACTIONS, Actions, ClosedRound, DecisionRecord, EventBatch, Row
+from ripieno.orchestrator.engine.core.engine_interfaces import Observer, Values
+from ripieno.orchestrator.engine.core.messages import NO_ACTIONS, Actions, EventBatch
 from ripieno.orchestrator.engine.journal.code_version import CodeVersion, get_code_version
 from ripieno.orchestrator.engine.journal.records import Ended, Kept, Record, Resumed, Snapshot, Started
-from ripieno.orchestrator.engine.journal.snapshots import RUN_START, RestorePoint, Snapshots, from_json
+from ripieno.orchestrator.engine.journal.snapshots import RestorePoint, from_json
 from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import iter_unfinished_work
-from ripieno.orchestrator.errors import DecisionMismatch, JournalDamaged, RunFailed
+from ripieno.orchestrator.errors import DecisionMismatch, RunFailed
+from ripieno.orchestrator.records.stored_run_reader import RecordedRun
+from ripieno.orchestrator.records.stored_snapshots import read_points
 from ripieno.orchestrator.runs.replay.lost_tensor_recomputation import Lineage
-from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, read_replayable
 from ripieno.orchestrator.runs.state_machine_factory import build_core
-from ripieno.orchestrator.spec import Spec
+
+
+def can_replay(point: RestorePoint) -> bool:
+    """Return whether this code may be able to replay the journal after a point."""
+    return point.format == FORMAT
 
 
 def _follow_decisions(core: Core, record: EventBatch | Ended) -> bool:
@@ -116,49 +121,17 @@ def restore(
 
 
 def restore_stored_core(run: RecordedRun) -> Core:
-    """Return a stored run's core at the end of its journal, or just before its failure."""
+    """Return a stored run's core as a resume would: at the journal's end, or else at its newest snapshot."""
+    point = next(read_points(run))
     core = build_core(run.spec)
-    point = next(Snapshots(run.files.snapshots).points(run.journal)) if run.files.snapshots.is_dir() else RUN_START
-    with suppress(RunFailed):
-        restore(core, run.journal.records(point.since), point, run.started.code)
+    if can_replay(point):
+        with suppress(DecisionMismatch):
+            with suppress(RunFailed):
+                restore(core, run.journal.records(point.since), point, run.started.code)
+            return core
+        core = build_core(run.spec)
+    restore(core, (), point, run.started.code)
     return core
-
-
-def replay_metric_rows(
-    spec: Spec, journal: Journal, points: Sequence[RestorePoint], code: CodeVersion
-) -> tuple[RestorePoint, Sequence[Row]]:
-    """Return the earliest point that the journal still covers, and the metric rows recorded after it.
-
-    Args:
-        points: Restore points, newest first.
-        code: The code version that started the run.
-
-    Raises:
-        JournalDamaged: The journal covers none of the points.
-        DecisionMismatch: This code makes different decisions.
-
-    Cost: one replay of the decisions.
-    """
-    earliest = points[-1]
-    core = build_core(spec)
-    if earliest.state is not None:
-        load_snapshot(core, earliest)
-    try:
-        done = replay_actions(core, journal.records(earliest.since), earliest.code or code, continuing=True)
-        rows: list[Row] = []
-        with suppress(RunFailed):  # a failed run has the rows before its failure
-            for _, actions in done:
-                rows += actions.rows
-        return earliest, rows
-    except JournalDamaged:
-        if len(points) == 1:
-            raise
-    return replay_metric_rows(spec, journal, points[:-1], code)
-
-
-def require_same_decisions(spec: Spec, journal: Journal, points: Sequence[RestorePoint], code: CodeVersion) -> None:
-    """Check that this code reproduces the journal's decisions. Raises as `replay_metric_rows`."""
-    replay_metric_rows(spec, journal, points, code)
 
 
 def load_snapshot(core: Core, point: RestorePoint) -> None:
@@ -185,16 +158,10 @@ class ReplayCheck:
         differing: One sentence per event batch, snapshot or end record that does not match.
         decisions: Number of decisions replayed.
         codes: The code versions that wrote the journal, in order.
-        on_record: Called with every record except event batches, which go to the observers.
     """
 
-    def __init__(
-        self,
-        core: Core,
-        observers: Sequence[Observer] = (),
-        recorded: Callable[[Record], None] = lambda record: None,
-    ) -> None:
-        self.core, self.lineage, self.observers, self.on_record = core, Lineage(), observers, recorded
+    def __init__(self, core: Core, observers: Sequence[Observer] = ()) -> None:
+        self.core, self.lineage, self.observers = core, Lineage(), observers
         self.batches = self.decisions = 0
         self.differing: list[str] = []
         self.codes: list[CodeVersion] = []
@@ -211,7 +178,6 @@ class ReplayCheck:
                 if self.differing:
                     return
                 continue
-            self.on_record(record)
             if isinstance(record, Snapshot) and not 0 <= self.core.state.batches_handled - record.batches <= record.lag:
                 self.differing.append(
                     f"the replay differs from the recorded run: it reached snapshot {record.file} at journal entry "
@@ -247,18 +213,3 @@ class ReplayCheck:
     def _show(self, batch: EventBatch, actions: Actions) -> None:
         for observer in self.observers:
             observer.observe(batch, actions)
-
-
-def replay_decisions(folder: Path) -> Iterator[DecisionRecord | ClosedRound]:
-    """Yield decisions and closed rounds in order, up to the journal's end or the failure. The run may be live.
-
-    Raises JournalDamaged or DecisionMismatch.
-    Cost: 30 µs per result, plus repeating each decision.
-    """
-    run = read_replayable(folder)
-    try:
-        for _, actions in replay_actions(build_core(run.spec), run.journal.records(), run.started.code):
-            yield from actions.decided
-            yield from actions.closed
-    except RunFailed:
-        return

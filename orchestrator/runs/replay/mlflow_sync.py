@@ -1,4 +1,4 @@
-"""`ripieno track sync`: sends MLflow the data it missed, from the journal."""
+"""`ripieno track sync`: sends MLflow the data it missed, from the run's outcome log."""
 
 from __future__ import annotations
 
@@ -11,19 +11,18 @@ from ripieno._shared.uri_detection import describe_database_uri
 from ripieno.orchestrator.engine.storage.mlflow_uris import is_unity_catalog, make_absolute
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
-from ripieno.orchestrator.errors import BadInput, JournalDamaged
+from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.records.stored_outcomes import read_batches
+from ripieno.orchestrator.records.stored_run_reader import RecordedRun, list_stage_folders, read_run
+from ripieno.orchestrator.records.summary.registration_outcome import apply_stage_registrations
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome, save_outcome
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.location.decision import choose_location, find_command_cluster
 from ripieno.orchestrator.runs.location.entry_points import STORED_RUN, Call
-from ripieno.orchestrator.runs.replay.journal_replay import ReplayCheck
-from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, list_stage_folders, read_run
-from ripieno.orchestrator.runs.state_machine_factory import build_core
-from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.runtime.environment.environment_activation import activate_for_reading
-from ripieno.orchestrator.runtime.summary.registration_outcome import apply_stage_registrations
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome, save_outcome
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.user_code.kept_code import use_run_code
 from ripieno.orchestrator.runtime.user_code.working_directory import use_original_directory
+from ripieno.orchestrator.search.stored_trial_runs import read_trial_runs
 from ripieno.orchestrator.tracking import FinalRecord, Tracker, TrackingReport, load_final
 from ripieno.orchestrator.tracking.mlflow_destination import Destination, get_destination
 from ripieno.orchestrator.tracking.mlflow_preflight import find_problem
@@ -54,10 +53,7 @@ class DestinationUnusable(BadInput):
 
 @private_files()
 def sync_tracking(folder: Path, to: str | None = None, registry: str | None = None) -> TrackingReport:
-    """Replay a run and send MLflow the missing metrics, plus the artifacts if the run has ended.
-
-    Round metrics are skipped if this code makes different decisions than the recorded ones, because they would be
-    wrong.
+    """Send MLflow a run's missing metrics, plus the artifacts if the run has ended.
 
     Args:
         to: A tracking URI to use instead of the run's. MLflow's rules then choose the registry for it.
@@ -68,7 +64,7 @@ def sync_tracking(folder: Path, to: str | None = None, registry: str | None = No
         NotTracked: Tracking is disabled for the run.
         JournalDamaged: The journal is damaged.
 
-    Cost: two replays of the decisions, plus MLflow's logging time.
+    Cost: 10 µs per result, plus MLflow's logging time.
     """
     run = read_run(folder)
     if not run.spec.tracking.enabled:
@@ -114,13 +110,12 @@ def retry_registration(outcome: Outcome) -> Outcome:
 
 
 def _send_missing(run: RecordedRun, destination: Destination, options: str = "") -> TrackingReport:
-    files, journal, started, spec = run
-    left_out = _explain_unreplayable(run)
+    files, _, started, spec = run
     tracker = Tracker.catch_up(started, files.path, destination, WRITER_TIMEOUT_S, options)
-    if not left_out:
-        core = build_core(spec)
-        ReplayCheck(core, [tracker]).run(journal.records())
-        tracker.follow(get_verb(spec).children(spec, core.strategy))
+    problems: list[str] = []
+    for record in read_batches(run, problems):
+        tracker.observe(record.batch, record.actions)
+    tracker.follow(read_trial_runs(spec, files))
     final = load_final(files.path) or FinalRecord("interrupted")
     report = tracker.finish(final, TIMEOUT_S)
     if report.registered or not options:
@@ -130,9 +125,9 @@ def _send_missing(run: RecordedRun, destination: Destination, options: str = "")
         state = "registered" if report.registered else "not registered"
         message = f"The model is {state} as {final.registered}{place}. {report.message}"
         report = replace(report, complete=report.complete and report.registered, message=message)
-    if not left_out:
+    if not problems:
         return report
-    left_out = f"The training metrics of run {files.run} were not sent to MLflow, because {left_out}."
+    left_out = f"Some metrics of run {files.run} were not sent to MLflow, because {'; '.join(problems)}."
     rest = f"The model is registered as {final.registered}." if report.registered else ""
     return replace(report, complete=False, message=f"{rest if report.complete else report.message} {left_out}".lstrip())
 
@@ -146,25 +141,3 @@ def _update_outcomes(run: RecordedRun, report: TrackingReport, uri: str) -> None
     if run.started.parent and parent.exists() and (chain := load_outcome(parent)) and chain.unregistered:
         stages = [stage for stage in map(load_outcome, list_stage_folders(parent)) if stage]
         save_outcome(apply_stage_registrations(chain, stages))
-
-
-def _explain_unreplayable(run: RecordedRun) -> str:
-    """Return why the training metrics cannot be derived from the journal, or ""."""
-    try:
-        if not run.journal.is_first_release() and _replays_identically(run):
-            return ""
-    except JournalDamaged:
-        if run.spec.keep_journal == "all":
-            raise
-        return "`keep_journal: since_snapshot` deleted their records"
-    return (
-        "this Ripieno version cannot replay the run. Run `ripieno track sync` with the version that wrote the run, "
-        f"{run.started.code}"
-    )
-
-
-def _replays_identically(run: RecordedRun) -> bool:
-    """Return whether this code reproduces the run's decisions."""
-    compared = ReplayCheck(build_core(run.spec))
-    compared.run(run.journal.records())
-    return not compared.differing

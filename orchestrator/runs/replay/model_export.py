@@ -14,15 +14,15 @@ from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import find_run_anywhere
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.federate.results.personal_models import read_personal_value
-from ripieno.orchestrator.runs.replay.stored_run_reader import (
+from ripieno.orchestrator.records.stored_run_reader import (
     RecordedRun,
     find_model_folder,
     list_stage_folders,
     read_run,
 )
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runtime.environment.environment_activation import activate_for_reading
 from ripieno.orchestrator.runtime.models.model_reference_resolution import FoundModel, SourceMissing, find_models
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runtime.user_code.kept_code import use_run_code
 from ripieno.orchestrator.runtime.workers.model_loading import load_trained_model
 from ripieno.trainers.errors import DataInvalid

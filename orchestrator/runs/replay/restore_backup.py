@@ -25,7 +25,7 @@ from ripieno.orchestrator.engine.storage.storage_lease import StorageLease
 from ripieno.orchestrator.engine.storage.uris import is_object_store, join_uri, redact_credentials
 from ripieno.orchestrator.engine.storage.withheld_values import is_same_storage, load_withheld, save_spec, supply_values
 from ripieno.orchestrator.errors import BadInput, CopyConflict, JournalDamaged, RunExists
-from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, Resubmission, read_run, save_resubmission
+from ripieno.orchestrator.records.stored_run_reader import RecordedRun, Resubmission, read_run, save_resubmission
 from ripieno.orchestrator.runtime.user_code.kept_code import describe_withheld_files
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names, preview_stage

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import tarfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import replace
 from importlib.metadata import distributions
 from pathlib import Path
@@ -12,17 +13,27 @@ from shutil import copystat
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import msgspec
+
 from ripieno._shared.code_importer import CodeCopy, SourceFiles
+from ripieno._shared.run_format import FORMAT
 from ripieno.orchestrator.engine.core.messages import Event, EventBatch, Failure, Result
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
+from ripieno.orchestrator.engine.journal.reader import list_segments
 from ripieno.orchestrator.engine.journal.records import Ended, Record, Started
+from ripieno.orchestrator.engine.outcomes.outcome_log import OutcomeLogWriter
+from ripieno.orchestrator.engine.outcomes.outcome_reading import OutcomeCursor, read_trials
 from ripieno.orchestrator.engine.storage.code_copies import find_latest_version, find_owner
 from ripieno.orchestrator.engine.storage.git_status import find_ignored
 from ripieno.orchestrator.engine.storage.run_folder import SCRIPT_TASKS, RunFolder
 from ripieno.orchestrator.engine.storage.uris import redact_credentials, redact_source, redact_spec
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.runs.replay.stored_run_reader import RecordedRun, list_stage_folders, read_replayable
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome, save_outcome
+from ripieno.orchestrator.records.migrations.conversion import save_conversion
+from ripieno.orchestrator.records.stored_outcomes import locate_outcomes
+from ripieno.orchestrator.records.stored_run_reader import RecordedRun, list_stage_folders, read_run
+from ripieno.orchestrator.records.summary.model_hash_verification import read_end_record
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome, save_outcome
+from ripieno.orchestrator.records.trial_table_rows import TrialRow
 
 SUFFIX = ".tar.gz"
 CODE = "code"
@@ -50,15 +61,15 @@ def is_bundle(run: str) -> bool:
 def write_bundle(folder: Path, target: Path, logs: Iterable[Path] = ()) -> Sequence[str]:
     """Write a run, or a chain with its stages, to the archive `target`. Return the names of the files in it.
 
-    The bundle has journals, specs, outcomes, the newest snapshots, logs (including the extra `logs`), package versions
-    and the user modules that the task imports, unless Git ignores them. It has no data or models, and credentials are
-    hidden. Raises JournalDamaged.
+    The bundle has journals, specs, outcome logs, summaries, the newest snapshots, logs (including the extra `logs`),
+    package versions and the user modules that the task imports, unless Git ignores them. It has no data or models, and
+    credentials are hidden. Raises JournalDamaged.
     """
     folder = folder.resolve()
     with TemporaryDirectory() as temporary:
         top = Path(temporary)
         for part in dict.fromkeys([folder, *list_stage_folders(folder)]):
-            run = read_replayable(part)
+            run = read_run(part)
             _copy_run(run, RunFolder(top / part.name))
             _copy_code(run, top / CODE)
         for log in logs:
@@ -86,13 +97,11 @@ def open_bundle(file: Path, into: Path) -> Path:
 
 
 def _copy_run(run: RecordedRun, target: RunFolder) -> None:
-    journal = FileJournal(target.journal, target.run)
-    try:
-        for record in run.journal.records():
+    with closing(FileJournal(target.journal, target.run)) as journal:
+        for record in _read_kept_records(run):
             journal.append(_sanitize_record(record))
-    finally:
-        journal.close()
     (target.journal / "lock").unlink()
+    _copy_outcomes(run, target)
     _copy_json(run.files.spec, target.spec)
     for log in run.files.path.glob("*.log"):
         _copy_text(log, target.path / log.name)
@@ -104,6 +113,30 @@ def _copy_run(run: RecordedRun, target: RunFolder) -> None:
         save_outcome(
             replace(outcome, folder=target.path, reason=reason, model_file=None, tracking_uri="", mlflow_run_id="")
         )
+
+
+def _read_kept_records(run: RecordedRun) -> Iterator[Record]:
+    """Yield the whole journal or, if `keep_journal` has deleted records, only its start and end."""
+    numbers = list_segments(run.files.journal)
+    if run.spec.keep_journal == "all" or numbers[-1] - numbers[0] < len(numbers):
+        return run.journal.records()
+    return filter(None, (run.journal.started(), read_end_record(run.files)))
+
+
+def _copy_outcomes(run: RecordedRun, target: RunFolder) -> None:
+    """Copy the outcome log, without Tune's records, which hold pickles and tracebacks."""
+    source, conversion = locate_outcomes(run)
+    trials, _ = read_trials(source)
+    cursor, decode = OutcomeCursor(source), msgspec.msgpack.Decoder(TrialRow).decode
+    with closing(OutcomeLogWriter(target.outcomes, 0, fence=1)) as log:
+        for record in cursor.read():
+            log.skip_to(record.number - 1 if cursor.problems else 0)
+            log.append(record)
+        for number, row in zip(trials.rows, map(decode, trials.rows.values()), strict=True):
+            trials.rows[number] = msgspec.Raw(msgspec.msgpack.encode(replace(row, cause=redact_credentials(row.cause))))
+        log.append_trials(msgspec.structs.replace(trials, tune={}, experiment=b""))
+    if run.format != FORMAT:
+        save_conversion(target.outcomes, conversion)
 
 
 def _sanitize_record(record: Record) -> Record:

@@ -12,11 +12,12 @@ from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from ripieno._shared.run_format import FORMAT
 from ripieno.cluster.gpu_count_and_ip import count_local_gpus
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
 from ripieno.orchestrator.engine.core.messages import DEVICE, WORKER, Actions, EventBatch, Joined, Ref, Work
-from ripieno.orchestrator.engine.journal.code_version import CodeVersion, get_code_version
+from ripieno.orchestrator.engine.journal.code_version import VERSION, CodeVersion, get_code_version
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Ended, Started
 from ripieno.orchestrator.engine.storage.file_store import Storage
@@ -25,24 +26,25 @@ from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValu
 from ripieno.orchestrator.engine.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.worker_pools.executor_interface import Execute
-from ripieno.orchestrator.errors import NoPlace, RipienoError
+from ripieno.orchestrator.errors import NoPlace, RipienoError, UnsupportedRelease
 from ripieno.orchestrator.merge.predict.batch_inference import Prediction
 from ripieno.orchestrator.merge.streaming_merge_plan import build_merge_plan, compute_merge_digest
+from ripieno.orchestrator.records.stored_run_reader import (
+    find_model_folder,
+    list_stage_folders,
+    name_release,
+    read_run,
+    require_folders,
+)
 from ripieno.orchestrator.records.stored_specs import parse_stored
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.records.summary.run_outcome_types import ReplayResult
 from ripieno.orchestrator.runs.location.decision import find_command_cluster
 from ripieno.orchestrator.runs.replay.dataset_change_detection import find_changed_splits
 from ripieno.orchestrator.runs.replay.journal_replay import ReplayCheck, register_checksums
 from ripieno.orchestrator.runs.replay.lost_tensor_recomputation import Lineage
-from ripieno.orchestrator.runs.replay.stored_run_reader import (
-    find_model_folder,
-    list_stage_folders,
-    read_replayable,
-    require_folders,
-)
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.runtime.environment.environment_activation import activate_for_reading
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
-from ripieno.orchestrator.runtime.summary.run_outcome_types import ReplayResult
 from ripieno.orchestrator.runtime.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.runtime.workers.python_hash_seed import ensure_hash_seed
@@ -63,11 +65,18 @@ def replay(folder: Path) -> ReplayResult:
     that device, only decisions are compared. May re-execute this process; see `ensure_hash_seed`.
 
     Raises:
+        UnsupportedRelease: Another release wrote the run.
         JournalDamaged: The journal was truncated (`keep_journal: since_snapshot`) or lost its end.
 
     Cost: all counted gradients and optimizer steps, sequentially.
     """
-    files, journal, started, spec = read_replayable(folder)
+    files, journal, started, spec = run = read_run(folder)
+    if run.format != FORMAT or started.code.version != VERSION:
+        raise UnsupportedRelease(
+            files.run,
+            f"only the release that wrote a run can replay it. Install {name_release(run)} for this command. This "
+            "release can show, report, export and resume the run",
+        )
     ensure_hash_seed(started.hash_seed)
     activate_for_reading(spec, started, files.state)
     require_folders(files)

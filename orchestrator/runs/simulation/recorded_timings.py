@@ -1,4 +1,4 @@
-"""The timings and steps of a finished run, from its journal."""
+"""The timings and steps of a finished run, from its outcomes."""
 
 from __future__ import annotations
 
@@ -8,13 +8,11 @@ from pathlib import Path
 
 from ripieno.orchestrator.engine.core.messages import Actions, EventBatch, GradientTimes
 from ripieno.orchestrator.engine.worker_pools.latency_models import Latency, Model, Trace
-from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.runs.replay.journal_replay import replay_actions
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_replayable
+from ripieno.orchestrator.records.stored_outcomes import read_batches
+from ripieno.orchestrator.records.stored_run_reader import read_run
+from ripieno.orchestrator.records.summary.worker_timings import Timings
 from ripieno.orchestrator.runs.simulation.cluster_assumptions import CannotSimulate
 from ripieno.orchestrator.runs.simulation.recorded_step_metrics import Step, StepRecorder
-from ripieno.orchestrator.runs.state_machine_factory import build_core
-from ripieno.orchestrator.runtime.summary.worker_timings import Timings
 from ripieno.orchestrator.spec import Spec
 from ripieno.trainers.training.training_loop_options import StepOptions, encode_options
 
@@ -125,17 +123,13 @@ def read_recorded_run(folder: Path, spec: Spec) -> RecordedRun:
     """Read a run that has the same task, model and batch size as `spec` and did not interrupt late gradients.
 
     Raises:
-        CannotSimulate, JournalDamaged, DecisionMismatch.
-    Cost: one replay of the run's decisions.
+        CannotSimulate, JournalDamaged.
     """
-    run = read_replayable(folder)
+    run = read_run(folder)
     found = RecordedRun(run.files.run, run.spec, Timings(), StepRecorder())
     _require_comparable(found, spec)
-    try:
-        for batch, actions in replay_actions(build_core(run.spec), run.journal.records(), run.started.code):
-            record_entry(found, batch, actions)
-    except RunFailed:
-        pass  # the timings before the failure are still valid
+    for record in read_batches(run):
+        record_entry(found, record.batch, record.actions)
     if not found.timings.gradients_s or not found.watch.init:
         raise CannotSimulate(
             f"--trace: run {found.run} computed no gradient. Use a run with at least one training step."
@@ -144,7 +138,7 @@ def read_recorded_run(folder: Path, spec: Spec) -> RecordedRun:
 
 
 def record_entry(found: RecordedRun, batch: EventBatch, actions: Actions) -> None:
-    """Record one journal entry."""
+    """Record one event batch."""
     found.timings.observe(batch, actions)
     found.watch.observe(actions)
     found.leased.observe(actions)

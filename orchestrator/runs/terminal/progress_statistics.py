@@ -18,19 +18,19 @@ from ripieno.orchestrator.engine.core.messages import (
     Left,
     Row,
 )
+from ripieno.orchestrator.records.summary.late_worker_results import (
+    Answer,
+    ResultClassifier,
+    Verdict,
+    compute_quantiles,
+)
+from ripieno.orchestrator.records.summary.run_outcome_types import MAX_WORKERS_SHOWN
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import (
     NODES_FINISHED,
     SCRIPT_EPOCHS,
     SCRIPT_TOTAL_EPOCHS,
     Goal,
 )
-from ripieno.orchestrator.runtime.summary.late_worker_results import (
-    Answer,
-    ResultClassifier,
-    Verdict,
-    compute_quantiles,
-)
-from ripieno.orchestrator.runtime.summary.run_outcome_types import MAX_WORKERS_SHOWN
 
 WINDOW_S = 10.0
 """Averaging window for rates. It covers at least one round or, without rounds, one result per worker."""

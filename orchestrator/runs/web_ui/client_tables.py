@@ -7,9 +7,9 @@ from functools import partial
 
 import pyarrow as pa
 
-from ripieno.orchestrator.runs.replay.federated_site_status import SiteStatus
+from ripieno.orchestrator.records.federated_site_status import SiteStatus
+from ripieno.orchestrator.records.statistics.client_statistics import ClientStatistics
 from ripieno.orchestrator.runs.web_ui.blocks import Cell, Notice, Table
-from ripieno.orchestrator.runs.web_ui.client_statistics import ClientStatistics
 from ripieno.orchestrator.runs.web_ui.page_url import PageUrl
 from ripieno.orchestrator.runs.web_ui.tables import Column, build_sorted_table, build_table
 

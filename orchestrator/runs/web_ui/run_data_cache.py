@@ -1,6 +1,6 @@
 """The web UI's data source: the state folder, and its controller if there is one.
 
-Runs are cached and reread only when they change. All viewers of a run share one follower of its journal.
+Runs are cached and reread only when they change. All viewers of a run share one follower of its outcomes.
 """
 
 from __future__ import annotations
@@ -15,10 +15,18 @@ from typing import TYPE_CHECKING, TypeVar
 
 from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
 from ripieno.orchestrator.engine.journal.reader import JournalReader, get_segment_path, list_segments
-from ripieno.orchestrator.engine.journal.stored_statistics import decode_statistics
+from ripieno.orchestrator.engine.journal.snapshots import Snapshots
+from ripieno.orchestrator.engine.outcomes.outcome_log import list_parts
+from ripieno.orchestrator.engine.outcomes.outcome_records import EngineStart
 from ripieno.orchestrator.engine.storage.outside_links import OUTPUTS, OutsideLink, require_no_outside_links
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import get_start_time_s
+from ripieno.orchestrator.records.federated_site_status import SiteTracker
+from ripieno.orchestrator.records.run_status import Run, read_status_or_damage
+from ripieno.orchestrator.records.statistics.client_statistics import ClientTracker
+from ripieno.orchestrator.records.statistics.run_history import History
+from ripieno.orchestrator.records.stored_outcomes import OutcomeFollower
+from ripieno.orchestrator.records.stored_run_reader import read_run
 from ripieno.orchestrator.runs.client.credentials_file import (
     ControllerUnreachable,
     find_access_file,
@@ -27,16 +35,10 @@ from ripieno.orchestrator.runs.client.credentials_file import (
 from ripieno.orchestrator.runs.client.errors import NotSubmitted, Refused
 from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES
 from ripieno.orchestrator.runs.client.web_ui_calls import UiClient
-from ripieno.orchestrator.runs.html_report.chart_data import History
 from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import load_run_tables
-from ripieno.orchestrator.runs.replay.federated_site_status import SiteTracker
-from ripieno.orchestrator.runs.replay.live_journal_reader import JournalFollower
-from ripieno.orchestrator.runs.replay.run_status import Run, read_status_or_damage
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runs.terminal import WorkerStatus
 from ripieno.orchestrator.runs.terminal.progress_statistics import Frame, ProgressTracker
 from ripieno.orchestrator.runs.verb_registry import get_verb
-from ripieno.orchestrator.runs.web_ui.client_statistics import ClientTracker
 from ripieno.orchestrator.runs.web_ui.page_url import NoSuchPage, RunUnavailable
 from ripieno.orchestrator.runs.web_ui.run_index import RunIndex, RunRecord, combine_records
 from ripieno.protos import controller_pb2 as pb
@@ -136,10 +138,8 @@ class RunObserver:
         self._progress = progress
         self._batch_s: float | None = None  # the Unix time of the last batch, once it is known
 
-    @staticmethod
-    def load(stored: Mapping[str, str]) -> RunObserver:
-        """Restore the observer of a `train` run from a snapshot's statistics. Raises KeyError."""
-        return RunObserver(decode_statistics(stored, ProgressTracker), History.decode(stored), SiteTracker(()))
+    def observe_start(self, start: EngineStart) -> None:
+        self.history.observe_start(start)
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.history.observe(batch, actions)
@@ -150,13 +150,13 @@ class RunObserver:
         self._batch_s = None
 
     def date_last_batch(self, journal: Path) -> None:
-        """Note when the last batch was written, once the journal has been read to its end. Batches have no date."""
+        """Note when the last batch was written, once the log has been read to its end. Batches have no date."""
         if self._batch_s is None:
             with suppress(OSError):  # the segment was just compressed; the next read dates the batch
                 self._batch_s = get_segment_path(journal, max(list_segments(journal), default=0)).stat().st_mtime
 
     def frame(self) -> Frame:
-        """Return the current progress of a running run whose journal has been read to the end."""
+        """Return the current progress of a running run whose log has been read to the end."""
         return self._progress.frame(self._read_clock_s())
 
     def list_workers(self) -> Sequence[WorkerStatus]:
@@ -179,12 +179,14 @@ class SharedFollower:
             has_clients = run.spec.verb == "federate"
             return RunObserver(ProgressTracker(goal), History(), SiteTracker(sites), has_clients=has_clients)
 
-        self._follower = JournalFollower(run, observe, (lambda _: observe()) if skips else RunObserver.load)
+        self._follower = OutcomeFollower(
+            run, observe, Snapshots(run.files.snapshots).find_newest_number() if skips else 0
+        )
         self._journal, self._lock = run.files.journal, Lock()
         self._tables: tuple[object, Mapping[str, pa.Table]] = None, {}  # with their version
 
     def read_more(self, for_s: float) -> bool:
-        """Read more of the journal; see `JournalFollower.read_new_records`."""
+        """Read more of the outcomes; see `OutcomeFollower.read_new_records`."""
         with self._lock:
             if is_read := self._follower.read_new_records(for_s):
                 self._follower.observer.date_last_batch(self._journal)
@@ -193,13 +195,18 @@ class SharedFollower:
     def load_tables(self, run: Run) -> Mapping[str, pa.Table]:
         """Return the run's tables so far. They are read again only after a change."""
         with self._lock:
-            version: object = self._follower.position
+            version: object = None
             with suppress(OSError):
-                status = RunFolder(run.folder).trial_log.stat()
-                version = status.st_mtime_ns, status.st_size
-            if self._tables[0] != version:
+                version = [(part, part.path.stat().st_size) for part in list_parts(self._follower.folder)[-1:]]
+            if version is None or self._tables[0] != version:
                 self._tables = version, load_run_tables(run)
             return self._tables[1]
+
+    @property
+    def problems(self) -> list[str]:
+        """A sentence for each part of the run that could not be read."""
+        with self._lock:
+            return self._follower.problems
 
     def read_state(self, read: Callable[[RunObserver], T]) -> T:
         """Call `read` with the accumulated state, while holding the lock."""

@@ -12,11 +12,11 @@ from threading import Lock
 from typing import NamedTuple
 
 from ripieno.cluster.text_sanitizing import sanitize_text
+from ripieno.orchestrator.records.metric_direction import Direction, find_direction
+from ripieno.orchestrator.records.run_status import Run, get_spec_value, read_status_or_damage
 from ripieno.orchestrator.runs.client.response_types import SubmittedRun, parse_run_info
 from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES
 from ripieno.orchestrator.runs.client.web_ui_calls import UiClient
-from ripieno.orchestrator.runs.replay.metric_direction import Direction, find_direction
-from ripieno.orchestrator.runs.replay.run_status import Run, get_spec_value, read_status_or_damage
 from ripieno.orchestrator.text_formatting import format_task
 from ripieno.orchestrator.tracking.params_and_tags import get_section
 

@@ -9,8 +9,8 @@ from contextlib import suppress
 from operator import attrgetter
 
 from ripieno.orchestrator.errors import RipienoError
+from ripieno.orchestrator.records.run_status import get_spec_value
 from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES
-from ripieno.orchestrator.runs.replay.run_status import get_spec_value
 from ripieno.orchestrator.runs.terminal import Frame
 from ripieno.orchestrator.runs.terminal.text_and_json_output import STARTING
 from ripieno.orchestrator.runs.web_ui.blocks import Cell, Heading, Link, Notice, PageContent, Table, Tabs

@@ -16,7 +16,7 @@ from ripieno.orchestrator.engine.journal.records import Resumed
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.stdout_log_files import list_output_files
 from ripieno.orchestrator.errors import RipienoError
-from ripieno.orchestrator.runs.replay.run_status import Run
+from ripieno.orchestrator.records.run_status import Run
 from ripieno.orchestrator.runs.web_ui.blocks import Link, Notice, PageContent, Text
 from ripieno.orchestrator.runs.web_ui.page_url import Download, PageUrl, link_download, link_run
 from ripieno.orchestrator.runs.web_ui.run_data_cache import Source

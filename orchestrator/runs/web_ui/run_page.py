@@ -13,10 +13,13 @@ import yaml
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import RipienoError
 from ripieno.orchestrator.federate.natural_partition import label_clients
+from ripieno.orchestrator.records.run_status import Run, read_status_or_damage
+from ripieno.orchestrator.records.statistics.run_history import History
+from ripieno.orchestrator.records.stored_run_reader import list_stage_folders, read_run
+from ripieno.orchestrator.records.trial_table_rows import TRIALS
 from ripieno.orchestrator.runs.client.response_types import SubmittedRun
 from ripieno.orchestrator.runs.client.run_status import FINISHED_STATUSES, Status
 from ripieno.orchestrator.runs.client.web_ui_calls import Viewer
-from ripieno.orchestrator.runs.html_report.chart_data import History
 from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import (
     chart_results,
     chart_tables,
@@ -27,8 +30,6 @@ from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import (
     load_run_tables,
     select_headline_metrics,
 )
-from ripieno.orchestrator.runs.replay.run_status import Run, read_status_or_damage
-from ripieno.orchestrator.runs.replay.stored_run_reader import list_stage_folders, read_run
 from ripieno.orchestrator.runs.spec_summary import summarize_stored_spec
 from ripieno.orchestrator.runs.terminal import Frame
 from ripieno.orchestrator.runs.terminal.text_and_json_output import SAVING as LEAVING
@@ -54,7 +55,6 @@ from ripieno.orchestrator.runs.web_ui.run_logs import collect_logs, explain_fail
 from ripieno.orchestrator.runs.web_ui.search_trials import Trials
 from ripieno.orchestrator.runs.web_ui.tables import Column, build_table, format_age
 from ripieno.orchestrator.runs.web_ui.worker_tables import build_lost_ranks, build_worker_sections, describe_stragglers
-from ripieno.orchestrator.runtime.models.trial_table_rows import TRIALS
 from ripieno.orchestrator.runtime.result_files.chart_types import Chart
 from ripieno.orchestrator.runtime.result_files.run_id_file import (
     DEFAULT_SERVER,
@@ -86,11 +86,12 @@ def collect_run(source: Source, url: PageUrl, viewer: Viewer | None = None) -> P
 
 
 class _RunPage:
-    """One rendering of a run's page. The journal is read only if the tab needs it."""
+    """One rendering of a run's page. The outcomes are read only if the tab needs it."""
 
     def __init__(self, source: Source, url: PageUrl, viewer: Viewer | None) -> None:
         self._source, self._url, self._viewer = source, url, viewer
         self._unread = ""
+        self._gaps: Sequence[str] = ()
         self._run, self._unreachable = source.find_run(url.path.removeprefix("/runs/"))
         stored, queued = self._run.stored, self._run.queued
         self._spec = stored.spec if stored and stored.spec else queued.spec if queued else {}
@@ -108,6 +109,7 @@ class _RunPage:
             content = tabs[tab]()
         except RipienoError as error:
             problems.append(str(error))
+        problems += (f"Not shown: {gap}." for gap in self._gaps)
         links = [
             Link(name.capitalize(), link_run(run.name, tab="" if name == "overview" else name), name == tab)
             for name in tabs
@@ -144,12 +146,13 @@ class _RunPage:
     @cached_property
     def _follower(self) -> SharedFollower:
         assert self._stored is not None
-        # A search's snapshot has all its trials. Only the workers' statistics and a policy's entropy need the past.
+        # A search's trials are read separately. Only the workers' statistics and a policy's entropy need the past.
         search, is_failed = read_run(self._stored.folder).spec.search, self._run.status == "failed"
         skips = search is not None and search.autohas is None and self._url.get("tab") != "workers"
         follower = self._source.followers.get(self._stored.folder, skips=skips and not is_failed)
         if not follower.read_more(READ_S):
             self._unread = format_duration(follower.read_state(lambda seen: seen.summary.elapsed_s))
+        self._gaps = follower.problems
         return follower
 
     @cached_property

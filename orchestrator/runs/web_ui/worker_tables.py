@@ -9,16 +9,16 @@ from typing import NamedTuple
 
 from ripieno.orchestrator.engine.core.messages import Cause
 from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
-from ripieno.orchestrator.runs.html_report.chart_data import LostRank
+from ripieno.orchestrator.records.statistics.run_history import LostRank
+from ripieno.orchestrator.records.statistics.time_saved import estimate_time_saved
+from ripieno.orchestrator.records.summary.run_outcome_types import WorkerStats
+from ripieno.orchestrator.records.summary.waiting_formatting import list_waiting_sentences
 from ripieno.orchestrator.runs.lifecycle.waiting_report import explain_waiting
-from ripieno.orchestrator.runs.statistics.time_saved import estimate_time_saved
 from ripieno.orchestrator.runs.terminal import WorkerStatus
 from ripieno.orchestrator.runs.web_ui.blocks import Cell, Notice, Table
 from ripieno.orchestrator.runs.web_ui.page_url import PageUrl
 from ripieno.orchestrator.runs.web_ui.run_data_cache import RunObserver
 from ripieno.orchestrator.runs.web_ui.tables import Column, build_sorted_table, build_table
-from ripieno.orchestrator.runtime.summary.run_outcome_types import WorkerStats
-from ripieno.orchestrator.runtime.summary.waiting_formatting import list_waiting_sentences
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.text_formatting import format_duration, format_seconds
 

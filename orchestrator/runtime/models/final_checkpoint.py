@@ -6,14 +6,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from ripieno.orchestrator.engine.core.messages import Ref
-from ripieno.orchestrator.engine.journal.reader import JournalReader
-from ripieno.orchestrator.engine.journal.snapshots import Snapshots
 from ripieno.orchestrator.engine.storage.file_store import Storage
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder, locate_part
 from ripieno.orchestrator.engine.storage.run_lookup import NoSuchRun, find_run
-from ripieno.orchestrator.engine.storage.withheld_values import insert_values, load_withheld
 from ripieno.orchestrator.engine.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.errors import ValueMissing
+from ripieno.orchestrator.records.stored_run_reader import read_run
+from ripieno.orchestrator.records.stored_snapshots import read_points
 from ripieno.orchestrator.runtime.models.model_reference_resolution import SourceMissing
 from ripieno.trainers import Tensors, decode
 from ripieno.trainers.training.checkpoint_alignment import Origin
@@ -62,12 +61,11 @@ def load_final_checkpoint(run: str, state: Path) -> FinalCheckpoint:
         files = RunFolder(find_run(state, run, "train"))
     except NoSuchRun as error:
         raise SourceMissing(run, f"cannot be found: {error}") from error
-    journal = JournalReader(files.journal, files.run)
-    started = journal.started()
-    spec: Any = insert_values(started.spec, load_withheld(files)) if started else {}
-    if spec.get("train") is None:
+    recorded = read_run(files.path)
+    spec = recorded.spec.model_dump(mode="json")
+    if recorded.spec.train is None:
         raise SourceMissing(run, "is not a training run")
-    point = next(Snapshots(files.snapshots).points(journal))
+    point = next(read_points(recorded))
     strategy_state: Any = None if point.state is None else point.state[1]
     if strategy_state is None or strategy_state["phase"] != "done":
         raise SourceMissing(run, f"has not finished. Finish it first: ripieno resume {files.run}")

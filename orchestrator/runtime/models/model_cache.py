@@ -12,8 +12,8 @@ import torch
 from safetensors import safe_open
 from safetensors.torch import save_file
 
+from ripieno.orchestrator.engine.storage.cache_folder import hash_values, open_cache
 from ripieno.orchestrator.engine.storage.file_store import Storage
-from ripieno.orchestrator.runtime.models.cache_folder import hash_values, open_cache
 from ripieno.trainers.merging.errors import SourceInvalid
 from ripieno.trainers.merging.io.checkpoint_layouts import choose_weights, list_weights
 from ripieno.trainers.weights.wrapper_prefixes import strip_wrappers

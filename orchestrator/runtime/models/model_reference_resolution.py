@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
+from ripieno.orchestrator.engine.storage.cache_folder import hash_values, open_cache
 from ripieno.orchestrator.engine.storage.mlflow_uris import (
     REGISTRY_VARIABLE,
     SQLITE,
@@ -24,14 +25,13 @@ from ripieno.orchestrator.engine.storage.run_lookup import NoSuchRun, find_run, 
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.records.stored_specs import read_stored
-from ripieno.orchestrator.runtime.models.cache_folder import hash_values, open_cache
+from ripieno.orchestrator.records.stored_trials import read_search_spec, read_stored_trials
+from ripieno.orchestrator.records.summary.model_hash_verification import ModelFileChanged, verify_model_file
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runtime.models.model_cache import Extraction, extract_weights
-from ripieno.orchestrator.runtime.models.stored_trials import read_search_spec, read_stored_trials
 from ripieno.orchestrator.runtime.models.trial_arguments import Selection
 from ripieno.orchestrator.runtime.models.trial_checkpoints import SO_FAR_FIX, find_search, list_best_trials
 from ripieno.orchestrator.runtime.models.trial_labels import mark_labels, read_options
-from ripieno.orchestrator.runtime.summary.model_hash_verification import ModelFileChanged, verify_model_file
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.spec.search_section import Search
 from ripieno.trainers import TrainersError
 from ripieno.trainers.errors import DataInvalid

@@ -14,7 +14,7 @@ from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValu
 from ripieno.orchestrator.engine.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.errors import JournalDamaged, ValueMissing
 from ripieno.orchestrator.records.stored_specs import read_stored
-from ripieno.orchestrator.runtime.summary.model_hash_verification import verify_model_file
+from ripieno.orchestrator.records.summary.model_hash_verification import verify_model_file
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
 

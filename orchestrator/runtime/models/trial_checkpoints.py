@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.storage.cache_folder import hash_values, open_cache
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder, locate_command_checkpoints
 from ripieno.orchestrator.engine.storage.run_lookup import LAST, NoSuchRun, find_run, list_state_entries
 from ripieno.orchestrator.engine.storage.tune_records import (
@@ -27,8 +28,7 @@ from ripieno.orchestrator.engine.storage.uris import is_object_store, join_uri
 from ripieno.orchestrator.engine.tensor_store.saved_checkpoints import CheckpointReplaced, copy_saved_checkpoint
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.records.stored_specs import read_stored
-from ripieno.orchestrator.runtime.models.cache_folder import hash_values, open_cache
-from ripieno.orchestrator.runtime.models.stored_trials import StoredTrials, read_search_spec, read_stored_trials
+from ripieno.orchestrator.records.stored_trials import StoredTrials, read_search_spec, read_stored_trials
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.search_section import Search
 
@@ -133,6 +133,7 @@ def _list_best_once(files: RunFolder, top: int | None, *, so_far: bool) -> list[
     is_tune = spec.search.advisor == "tune"
     if stored.is_partial and not (so_far or stored.has_results):
         raise BadInput(f"the search {files.run} has not finished; {SO_FAR_FIX}")
+    stored.require_all()
     trials = _rank_tune_trials(stored, spec.search, top) if is_tune else _rank_rows(stored, spec, top)
     if not trials:
         raise BadInput(f"no trial of the search {files.run} has ended with a result; see `ripieno show {files.run}`")

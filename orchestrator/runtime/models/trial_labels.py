@@ -17,7 +17,7 @@ from ripieno.orchestrator.engine.storage.object_labels import ObjectLabel
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder, locate_part
 from ripieno.orchestrator.engine.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.runtime.models.stored_trials import read_search_spec
+from ripieno.orchestrator.records.stored_trials import read_search_spec
 from ripieno.trainers.merging.io.safe_unpickling import Placeholder, load_with_placeholders
 
 DECODING_OBJECTIVE = b"DecodingObjective"

@@ -30,7 +30,7 @@ class FinishedRun:
         strategy: The strategy in its final state.
         values: The store that resolves the strategy's references.
         save_model: Function that writes weights and their `model()` arguments to a model file.
-        history: Function that yields the run's metrics rows in order, by replaying all of its decisions.
+        history: Function that yields the run's metrics rows in order.
         release_workers: Function that stops the workers, for use after the last call of `save_model`.
     """
 

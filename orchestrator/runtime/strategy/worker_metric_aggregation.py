@@ -6,11 +6,10 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec import Struct
 
+from ripieno.orchestrator.engine.core.messages import HOOK_PREFIXES
+
 SENT, FULL = "sent_bytes", "full_bytes"
 """Metrics of a compressed result: its size, and its uncompressed size."""
-
-HOOK_PREFIXES = ("hook/", "sparse/", "watch/")
-"""Prefixes of the metrics that step hooks add to the result of a step."""
 
 MIN_STEP_LENGTH = 1e-30
 """The smallest effective step length by which an update can be divided to recover a gradient."""

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 from ripieno._shared.warning_kinds import WarningText
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.engine.core.messages import Json, Model
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.result_files.final_results_payload import ChildSource
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runtime.verb.run_profile import Processes, RunProfile, build_task_profile, describe_processes
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.distributed_backend_options import count_ranks

@@ -11,6 +11,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.records.statistics.waiting_causes import RankStep
 from ripieno.orchestrator.scripts.balancing.garbage_collection import Collector
 from ripieno.orchestrator.scripts.balancing.loop_options import Options
 from ripieno.orchestrator.scripts.balancing.rank_layout import Layout
@@ -20,7 +21,6 @@ from ripieno.orchestrator.scripts.balancing.step_division import Batch, Division
 from ripieno.orchestrator.scripts.balancing.time_report import TimeReport
 from ripieno.orchestrator.scripts.loading.batch_loading import BatchReader
 from ripieno.orchestrator.train.balancing.planning_findings import Findings
-from ripieno.orchestrator.train.balancing.waiting_causes import RankStep
 
 REPORTED_STEPS = 12
 

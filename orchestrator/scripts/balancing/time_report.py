@@ -9,7 +9,7 @@ from statistics import fmean
 
 from msgspec.structs import asdict
 
-from ripieno.orchestrator.train.balancing.waiting_causes import RankStep, WaitingTime, attribute_waiting
+from ripieno.orchestrator.records.statistics.waiting_causes import RankStep, WaitingTime, attribute_waiting
 
 CHUNK_STEPS = 32
 MIN_STEPS = 8

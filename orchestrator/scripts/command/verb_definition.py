@@ -12,6 +12,7 @@ from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
 from ripieno.orchestrator.engine.storage.run_folder import locate_command_checkpoints
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
+from ripieno.orchestrator.records.summary.run_outcome_types import EXIT_CODE
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import (
     NODES_FINISHED,
@@ -19,7 +20,6 @@ from ripieno.orchestrator.runtime.strategy.progress_bar_goal import (
     SCRIPT_TOTAL_EPOCHS,
     Goal,
 )
-from ripieno.orchestrator.runtime.summary.run_outcome_types import EXIT_CODE
 from ripieno.orchestrator.runtime.verb.run_profile import RunProfile
 from ripieno.orchestrator.runtime.verb.unsaved_work import UnsavedCommand
 from ripieno.orchestrator.runtime.verb.verb_interface import Verb

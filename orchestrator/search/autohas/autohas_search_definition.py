@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 from ripieno.orchestrator.engine.core.engine_interfaces import Quorum
 from ripieno.orchestrator.engine.spaces.space_discretization import Category, discretize
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space
+from ripieno.orchestrator.records.summary.run_outcome_types import SUBJECT_ROW
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
-from ripieno.orchestrator.runtime.summary.run_outcome_types import SUBJECT_ROW
 from ripieno.orchestrator.search.autohas.autohas_cost_estimate import estimate_short_runs
 from ripieno.orchestrator.search.autohas.strategy.autohas import Autohas, AutohasSettings, Weights
 from ripieno.orchestrator.search.autohas.strategy.model_cost_limits import ModelCosts

@@ -8,7 +8,7 @@ from itertools import accumulate
 from math import nan
 from typing import TYPE_CHECKING, Any
 
-from ripieno.orchestrator.runtime.models.trial_table_rows import format_config_value
+from ripieno.orchestrator.records.trial_table_rows import format_config_value
 from ripieno.orchestrator.runtime.result_files.arrow_tables import read_metadata
 from ripieno.orchestrator.runtime.result_files.chart_types import (
     PALETTE,

@@ -16,7 +16,7 @@ from ripieno.orchestrator.engine.core.messages import Json, Ref
 from ripieno.orchestrator.engine.spaces.search_space import Space
 from ripieno.orchestrator.engine.spaces.trial_score import WORST
 from ripieno.orchestrator.federate.results.method_names import METHOD_TAG
-from ripieno.orchestrator.runtime.models.trial_table_rows import (
+from ripieno.orchestrator.records.trial_table_rows import (
     TRIALS,
     TrialRow,
     build_trial_table,

@@ -18,7 +18,7 @@ from ray.tune.utils import unflattened_lookup
 
 from ripieno._shared.private_names import get_private
 from ripieno.orchestrator.engine.core.objective_function_trial_requests import NO_TRIAL, TrialDetails
-from ripieno.orchestrator.engine.storage.trial_log import TrialUpdate
+from ripieno.orchestrator.engine.outcomes.outcome_records import TrialUpdate
 from ripieno.orchestrator.engine.storage.tune_records import (
     FORMAT,
     TuneExperimentRecord,

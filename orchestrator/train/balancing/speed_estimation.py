@@ -11,11 +11,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from ripieno._shared.pass_planning.step_planning import Floats
+from ripieno.orchestrator.records.statistics.waiting_causes import MIN_STEPS, TOLERANCE
 
 STORED_TYPE = "<f8"
 WINDOW = 12  # steps
-MIN_STEPS = 4
-TOLERANCE = 1.03
 BETTER_FIT = 0.5  # another measure of cost takes over if its error is at most this share of the current one's
 MIN_ERROR = 0.02  # the timing noise below which measures are not told apart
 

@@ -2,21 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil
 
 from ripieno._shared.ballots import Gradient
-from ripieno.orchestrator.engine.core.messages import COST, LOADING, GradientTimes, StepEnd
-from ripieno.orchestrator.train.balancing.waiting_causes import RankStep, summarize_step
+from ripieno.orchestrator.engine.core.messages import COST, LOADING, GradientTimes
+from ripieno.orchestrator.records.statistics.waiting_causes import RECORDS_PER_STEP, find_step_end, round_time
 from ripieno.orchestrator.train.strategy.lease_messages import RankReport, Report
 from ripieno.orchestrator.train.strategy.step_driver import StepRecord
-
-RECORDS_PER_STEP = 16
-"""With more gradients per step, several of a worker's share one record, so that the engine's work does not grow."""
-
-TICKS_PER_S = 2**17
-"""Times are rounded to a tick, which lets a report compress."""
 
 
 @dataclass(slots=True)
@@ -81,54 +74,20 @@ class StepReporter:
         times = GradientTimes(
             worker=worker,
             round=last.step,
-            ended_s=_round_time(series.ended_s),
-            duration_s=_round_time(last.duration_s),
+            ended_s=round_time(series.ended_s),
+            duration_s=round_time(last.duration_s),
             is_late=is_late,
             gradients=series.count,
-            total_s=_round_time(series.total_s),
-            backward_s=_round_time(last.metrics.get("backward_s", 0.0)),
+            total_s=round_time(series.total_s),
+            backward_s=round_time(last.metrics.get("backward_s", 0.0)),
             is_retry=last.is_retry and not is_late,
             cost=last.metrics.get(COST, 0.0),
-            loading_s=_round_time(last.metrics.get(LOADING, 0.0)),
-            total_backward_s=_round_time(series.backward_s),
+            loading_s=round_time(last.metrics.get(LOADING, 0.0)),
+            total_backward_s=round_time(series.backward_s),
         )
         self._report.times.append(times)
-
-
-def find_step_end(gradients: Sequence[tuple[str, float, Mapping[str, float]]]) -> StepEnd | None:
-    """Summarize a step from the worker, time and metrics of each gradient that it used. None if it used none.
-
-    If no gradient has a cost, each costs 1. Otherwise those without one are left out.
-    """
-    parts = _add_by_worker([gradient for gradient in gradients if COST in gradient[2]] or gradients)
-    if not parts:
-        return None
-    position, mean = summarize_step(list(parts.values()))
-    worker = list(parts)[position]
-    last = parts[worker]
-    return StepEnd(
-        worker=worker,
-        cost=last.cost,
-        compute_s=_round_time(last.compute_s),
-        loading_s=_round_time(last.loading_s),
-        mean_cost=mean.cost,
-        mean_compute_s=_round_time(mean.compute_s),
-    )
-
-
-def _add_by_worker(gradients: Iterable[tuple[str, float, Mapping[str, float]]]) -> dict[str, RankStep]:
-    parts: dict[str, RankStep] = {}
-    for worker, busy_s, metrics in gradients:
-        loading_s = min(metrics.get(LOADING, 0.0), busy_s)
-        cost, compute_s, loaded_s = parts.get(worker, (0.0, 0.0, 0.0))
-        parts[worker] = RankStep(cost + metrics.get(COST, 1.0), compute_s + busy_s - loading_s, loaded_s + loading_s)
-    return parts
 
 
 def _measure_busy_s(gradient: Gradient) -> float:
     """Return a gradient's time from loading to the end of its backward pass. A script may have timed it itself."""
     return gradient.metrics.get("busy_s", gradient.duration_s + gradient.metrics.get("backward_s", 0.0))
-
-
-def _round_time(time_s: float) -> float:
-    return round(time_s * TICKS_PER_S) / TICKS_PER_S

@@ -11,16 +11,16 @@ from typing import Any
 
 import pytest
 
+from ripieno.orchestrator.records.statistics.run_history import CELLS, Curve, History, Point
+from ripieno.orchestrator.records.statistics.run_statistics import RoundMeans, Summary
+from ripieno.orchestrator.records.summary.late_worker_results import Verdict
 from ripieno.orchestrator.runs.html_report import write_report
-from ripieno.orchestrator.runs.html_report.chart_data import CELLS, Curve, History, Point
 from ripieno.orchestrator.runs.html_report.html_templates import encode_script_json
 from ripieno.orchestrator.runs.html_report.plotly_figure import convert_chart
 from ripieno.orchestrator.runs.html_report.report import ReportSection, render_page
 from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import chart_learning, chart_workers
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
-from ripieno.orchestrator.runs.statistics.run_statistics import RoundMeans, Summary
 from ripieno.orchestrator.runtime.result_files.chart_types import Chart, Series
-from ripieno.orchestrator.runtime.summary.late_worker_results import Verdict
 from tests.support.digits_runs import digits_spec, open_inline_pool
 from tests.support.recorded_events import make_spec, record_event_batches
 

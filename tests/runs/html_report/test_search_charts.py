@@ -8,10 +8,10 @@ from pathlib import Path
 from ripieno.orchestrator.engine.core.messages import Actions, EventBatch, Row
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space
 from ripieno.orchestrator.engine.spaces.trial_score import WORST
-from ripieno.orchestrator.runs.html_report.chart_data import History
+from ripieno.orchestrator.records.statistics.run_history import History
+from ripieno.orchestrator.records.trial_table_rows import TrialRow, build_trial_table
 from ripieno.orchestrator.runs.html_report.plotly_figure import convert_chart
 from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import chart_entropy, load_tables
-from ripieno.orchestrator.runtime.models.trial_table_rows import TrialRow, build_trial_table
 from ripieno.orchestrator.search.methods.hyperparameter_importance import Importance, compute_importances
 from ripieno.orchestrator.search.methods.searcher_interface import Scope, TrialRecord
 from ripieno.orchestrator.search.results.charts import TrialCharts, chart_importance

@@ -9,8 +9,8 @@ import pytest
 
 from ripieno import simulate
 from ripieno.orchestrator.engine.core.messages import EventBatch
+from ripieno.orchestrator.records.stored_run_reader import read_run
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
 from ripieno.orchestrator.runs.simulation import CannotSimulate, SimulationResult
 from ripieno.orchestrator.spec import Spec
 from tests.support.digits_runs import digits_spec, make_virtual_opener

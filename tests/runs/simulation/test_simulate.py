@@ -9,6 +9,7 @@ import pytest
 from ripieno import simulate
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, Pareto
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.records.summary.worker_timings import Timings
 from ripieno.orchestrator.runs.simulation import Assumptions, CannotSimulate, SimulationResult, simulate_quorums
 from ripieno.orchestrator.runs.simulation.noisy_quadratic_model import fit_curve
 from ripieno.orchestrator.runs.simulation.recorded_step_metrics import StepRecorder
@@ -17,7 +18,6 @@ from ripieno.orchestrator.runs.simulation.simulated_gradient_computation import 
 from ripieno.orchestrator.runs.simulation.simulated_training_run import run_virtually
 from ripieno.orchestrator.runs.simulation.step_time_measurement import replace_train_options, run_probe
 from ripieno.orchestrator.runs.state_machine_factory import build_core
-from ripieno.orchestrator.runtime.summary.worker_timings import Timings
 from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.spec import Quorum, Spec
 from tests.support.digits_runs import digits_spec

@@ -14,6 +14,7 @@ from ripieno.orchestrator.engine.components import make_quorum
 from ripieno.orchestrator.engine.core.messages import Decision, Evidence
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.records.summary.worker_timings import Timings
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.simulation import Assumptions, quorum_comparison
 from ripieno.orchestrator.runs.simulation.latency_and_failure_scenario import build_scenario
@@ -22,7 +23,6 @@ from ripieno.orchestrator.runs.simulation.recorded_step_metrics import StepRecor
 from ripieno.orchestrator.runs.simulation.recorded_timings import RecordedRun, record_entry
 from ripieno.orchestrator.runs.simulation.simulated_training_run import VirtualRun, run_virtually
 from ripieno.orchestrator.runs.state_machine_factory import build_core
-from ripieno.orchestrator.runtime.summary.worker_timings import Timings
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.specs_for_simulation import replace_train_options
 from ripieno.orchestrator.train.strategy.lease_steps import LeaseSteps

@@ -20,12 +20,12 @@ from ripieno.orchestrator.engine.core.messages import (
     Work,
     WorkResult,
 )
-from ripieno.orchestrator.runs.statistics.run_statistics import Summary
+from ripieno.orchestrator.records.statistics.run_statistics import Summary
+from ripieno.orchestrator.records.summary.run_outcome_types import MAX_WORKERS_SHOWN
 from ripieno.orchestrator.runs.terminal.progress_statistics import Frame, ProgressTracker
 from ripieno.orchestrator.runs.terminal.terminal_display import render_frame
 from ripieno.orchestrator.runs.terminal.text_and_json_output import format_state
 from ripieno.orchestrator.runtime.strategy.progress_bar_goal import Goal
-from ripieno.orchestrator.runtime.summary.run_outcome_types import MAX_WORKERS_SHOWN
 from ripieno.orchestrator.scripts.command.verb_definition import COMMAND
 from ripieno.orchestrator.spec import Spec
 from tests.support.recorded_events import SAMPLES, make_spec, record_event_batches

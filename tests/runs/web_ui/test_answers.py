@@ -12,6 +12,7 @@ from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.records.trial_table_rows import TrialRow, build_trial_table
 from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import load_tables
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.web_ui.page_url import PageUrl
@@ -20,7 +21,6 @@ from ripieno.orchestrator.runs.web_ui.run_logs import find_first_error, read_out
 from ripieno.orchestrator.runs.web_ui.search_terms import search_items
 from ripieno.orchestrator.runs.web_ui.search_trials import Trials
 from ripieno.orchestrator.runs.web_ui.tables import sort_items
-from ripieno.orchestrator.runtime.models.trial_table_rows import TrialRow, build_trial_table
 from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.spec import Search, Spec
 from tests.cli.test_run_listing import append, make

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.orchestrator.runs.replay.run_status import Run
+from ripieno.orchestrator.records.run_status import Run
 from ripieno.orchestrator.runs.web_ui import event_stream
 from ripieno.orchestrator.runs.web_ui.blocks import PageContent, Text
 from ripieno.orchestrator.runs.web_ui.rendering import render_content, render_error

@@ -3,32 +3,48 @@
 from __future__ import annotations
 
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ripieno.orchestrator.engine.core.messages import NO_ACTIONS
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
-from ripieno.orchestrator.engine.journal.records import Ended, Record, Resumed, Started
-from ripieno.orchestrator.runs.html_report.chart_data import CELLS, History, Timeline, read_history
-from ripieno.orchestrator.runs.replay.live_journal_reader import JournalFollower
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
-from ripieno.orchestrator.runtime.summary.late_worker_results import Verdict
+from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.engine.outcomes import outcome_log
+from ripieno.orchestrator.engine.outcomes.outcome_log import OutcomeLogWriter
+from ripieno.orchestrator.engine.outcomes.outcome_records import HandledBatch
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.records.statistics.run_history import CELLS, History, Timeline, read_history
+from ripieno.orchestrator.records.stored_outcomes import OutcomeFollower
+from ripieno.orchestrator.records.stored_run_reader import read_run
+from ripieno.orchestrator.records.summary.late_worker_results import Verdict
 from tests.support.recorded_events import make_spec, record_event_batches
 
 SPEC = make_spec(epochs=0.1)
-EVENT_BATCHES = [batch for batch, _ in record_event_batches(SPEC)]
+BATCHES = [HandledBatch(number, *pair) for number, pair in enumerate(record_event_batches(SPEC), start=1)]
 STARTED = Started("followed", SPEC.model_dump(mode="json"), "", "", {}, 0, "")
-FAILED, RESUMED = Ended("failed", "the disk is full", "", ""), Resumed(2, {}, "")
 
 
-def records(failed_at: int | None) -> list[Record]:
-    """Return the records of a run, optionally one that failed at some event batch and was resumed."""
-    if failed_at is None:
-        return [STARTED, *EVENT_BATCHES]
-    lost = EVENT_BATCHES[failed_at]._replace(now_s=EVENT_BATCHES[failed_at].now_s - 1e-9)
-    return [STARTED, *EVENT_BATCHES[:failed_at], lost, FAILED, RESUMED, *EVENT_BATCHES[failed_at:]]
+@pytest.fixture
+def files(tmp_path):
+    files = RunFolder(tmp_path / "followed")
+    with closing(FileJournal(files.journal, files.run)) as journal:
+        journal.append(STARTED)
+    return files
+
+
+def write_log(files, failed_at):
+    """Log a run, optionally one that failed at some event batch and was resumed. Yield after each record."""
+    engines = [(0, BATCHES)]
+    if failed_at is not None:
+        engines = [(0, [*BATCHES[:failed_at], BATCHES[failed_at]._replace(actions=NO_ACTIONS)])]
+        engines.append((failed_at, BATCHES[failed_at:]))
+    for after, batches in engines:
+        with closing(OutcomeLogWriter(files.outcomes, after)) as log:
+            for record in batches:
+                log.append(record)
+                yield
 
 
 def observe_live() -> History:
@@ -39,30 +55,26 @@ def observe_live() -> History:
     return history
 
 
-@pytest.mark.parametrize("failed_at", [None, 5, len(EVENT_BATCHES) - 1])
+@pytest.mark.parametrize("failed_at", [None, 5, len(BATCHES) - 1])
 @pytest.mark.parametrize("each", [1, 7])
-def test_incremental_reading_gives_the_same_history_as_reading_at_once(
-    tmp_path: Path, failed_at: int | None, each: int
-) -> None:
-    follower: JournalFollower[History] | None = None
-    with closing(FileJournal(tmp_path / "followed" / "journal", "followed")) as journal:
-        for number, record in enumerate(records(failed_at)):
-            journal.append(record)
-            follower = follower or JournalFollower(read_run(tmp_path / "followed"), History)
-            if number % each == 0:
-                assert follower.read_new_records()
-        assert follower is not None
-        while not follower.read_new_records(for_s=0.0):
-            pass
-    assert follower.observer == observe_live()
-    assert read_history(tmp_path / "followed").observer == observe_live()
+@pytest.mark.parametrize("part_bytes", [2000, 1 << 20])
+def test_incremental_reading_gives_the_same_history_as_reading_at_once(files, failed_at, each, part_bytes, monkeypatch):
+    monkeypatch.setattr(outcome_log, "PART_BYTES", part_bytes)
+    follower = OutcomeFollower(read_run(files.path), History)
+    for number, _ in enumerate(write_log(files, failed_at)):
+        if number % each == 0:
+            assert follower.read_new_records()
+    while not follower.read_new_records(for_s=0.0):
+        pass
+    assert (follower.observer, follower.problems) == (observe_live(), [])
+    assert read_history(files.path).observer == observe_live()
 
 
-def test_a_failure_does_not_end_the_history_before_a_resume(tmp_path: Path) -> None:
-    with closing(FileJournal(tmp_path / "followed" / "journal", "followed")) as journal:
-        for record in [STARTED, *EVENT_BATCHES[:9], FAILED]:
-            journal.append(record)
-    assert read_history(tmp_path / "followed").observer.summary.elapsed_s == EVENT_BATCHES[8].now_s
+def test_a_failure_does_not_end_the_history_before_a_resume(files):
+    writing = write_log(files, failed_at=8)
+    for _ in range(9):
+        next(writing)
+    assert read_history(files.path).observer.summary.elapsed_s == BATCHES[8].batch.now_s
 
 
 @given(st.lists(st.tuples(st.sampled_from(list(Verdict)), st.floats(1e-3, 1e3)), min_size=1, max_size=50))

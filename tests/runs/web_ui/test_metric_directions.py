@@ -9,9 +9,9 @@ import pytest
 
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.orchestrator.runs.replay.metric_direction import SELECTIONS, find_direction
+from ripieno.orchestrator.records.metric_direction import SELECTIONS, find_direction
+from ripieno.orchestrator.records.summary.run_outcome_file import save_outcome
 from ripieno.orchestrator.runs.web_ui.run_data_cache import Source
-from ripieno.orchestrator.runtime.summary.run_outcome_file import save_outcome
 from ripieno.orchestrator.spec import SECTIONS, Spec
 from ripieno.orchestrator.spec.shared_sections import ByMetric, Section
 from tests.cli.test_commands import ripieno

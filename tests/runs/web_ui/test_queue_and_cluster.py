@@ -20,10 +20,10 @@ from ripieno.orchestrator.controller.scheduling import Goodput
 from ripieno.orchestrator.controller.usage_and_quotas import Limits
 from ripieno.orchestrator.engine.core.messages import GPUS, HOST, Actions, Cause, EventBatch, Joined, Left
 from ripieno.orchestrator.engine.journal.records import Started
+from ripieno.orchestrator.records.run_status import read_status
 from ripieno.orchestrator.runs.client.credentials_file import FILE, VARIABLE
 from ripieno.orchestrator.runs.lifecycle.controller_heartbeat import send_heartbeats
 from ripieno.orchestrator.runs.lifecycle.stop_signal import NeverStop
-from ripieno.orchestrator.runs.replay.run_status import read_status
 from ripieno.orchestrator.runs.web_ui.run_data_cache import Source
 from tests.cli.test_run_listing import make
 from tests.support.digits_runs import digits_spec

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from ripieno.orchestrator.records.trial_table_rows import TrialRow, build_trial_table
 from ripieno.orchestrator.runs.html_report.run_charts_and_metrics import load_tables
-from ripieno.orchestrator.runtime.models.trial_table_rows import TrialRow, build_trial_table
 from ripieno.orchestrator.runtime.result_files.chart_types import Series, build_axis
 from ripieno.orchestrator.search.results.charts import TrialCharts
 from ripieno.orchestrator.search.results.tables import SearchObjectives, write_trial_files

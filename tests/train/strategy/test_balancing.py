@@ -10,8 +10,8 @@ import pytest
 
 from ripieno._shared.pass_planning.batch_splitting import estimate_fixed_cost, split_batch
 from ripieno._shared.pass_planning.step_planning import deal_batches, plan_step
+from ripieno.orchestrator.records.statistics.waiting_causes import REMEDIES, RankStep, attribute_waiting
 from ripieno.orchestrator.train.balancing.speed_estimation import SpeedEstimate
-from ripieno.orchestrator.train.balancing.waiting_causes import REMEDIES, RankStep, attribute_waiting
 
 
 def predict(plan, costs, speeds, lockstep=1):

@@ -11,9 +11,9 @@ import torch
 from safetensors.torch import load_file
 
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.replay.weight_verification import replay
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.spec import Spec
 from ripieno.trainers import Split, build_model
 from ripieno.trainers.training.worker_context import Context

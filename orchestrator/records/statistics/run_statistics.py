@@ -20,16 +20,16 @@ from ripieno.orchestrator.engine.core.messages import (
     Left,
     Result,
 )
-from ripieno.orchestrator.engine.journal.records import Ended, Record, Resumed, Snapshot, Started
-from ripieno.orchestrator.runs.statistics.time_saved import FullQuorumEstimate
-from ripieno.orchestrator.runtime.summary.late_worker_results import (
+from ripieno.orchestrator.engine.outcomes.outcome_records import EngineStart
+from ripieno.orchestrator.records.statistics.time_saved import FullQuorumEstimate
+from ripieno.orchestrator.records.statistics.waiting_statistics import WaitingStatistics
+from ripieno.orchestrator.records.summary.late_worker_results import (
     Answer,
     ResultClassifier,
     Verdict,
     compute_quantiles,
 )
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Faults, TimeSaved, WorkerStats
-from ripieno.orchestrator.train.waiting_statistics import WaitingStatistics
+from ripieno.orchestrator.records.summary.run_outcome_types import Faults, TimeSaved, WorkerStats
 
 MAX_POINTS = 400
 MAX_ROUND_TRIPS = 512  # per worker, for its quantiles
@@ -59,29 +59,18 @@ class Failovers:
     _aggregator_lost_s: float | None = None
     _now_s: float = 0.0
     _zero_s: float | None = None  # Unix time at which the run's clock would have been 0
-    _batches: int = 0
-    _stopped: bool = False  # the engine stopped cleanly, after a snapshot or at the run's end
     _down_since_s: float | None = None
     _by_rank: bool = False
 
-    def observe_record(self, record: Record) -> None:
-        """Process a journal record other than an event batch; those go to `observe`."""
-        if isinstance(record, Snapshot):
-            self._stopped = record.batches == self._batches
-        elif isinstance(record, Ended):
-            self._stopped = True
-        elif isinstance(record, Started):
-            self._zero_s = datetime.fromisoformat(record.started_at).timestamp()
-        elif isinstance(record, Resumed):
-            resumed_s = datetime.fromisoformat(record.resumed_at).timestamp() - self._now_s
-            if self._zero_s is not None and not self._stopped:
-                self._down_since_s = max(0.0, resumed_s - self._zero_s) - self._now_s
-            self._zero_s = resumed_s
+    def observe_start(self, start: EngineStart) -> None:
+        zero_s = datetime.fromisoformat(start.started_at).timestamp() - self._now_s
+        if self._zero_s is not None and start.follows_kill:
+            self._down_since_s = max(0.0, zero_s - self._zero_s) - self._now_s
+        self._zero_s = zero_s
 
     def observe(self, batch: EventBatch, actions: Actions, answers: Sequence[Answer]) -> None:
         """Process one event batch and its results as classified by `ResultClassifier`."""
-        self._now_s, self._stopped = batch.now_s, False
-        self._batches += 1
+        self._now_s = batch.now_s
         for event in batch.events:
             if isinstance(event, Left):
                 self._leave(event, batch.now_s)
@@ -285,6 +274,9 @@ class Summary:
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.add(batch, actions)
+
+    def observe_start(self, start: EngineStart) -> None:
+        self.failovers.observe_start(start)
 
     def add(self, batch: EventBatch, actions: Actions) -> Sequence[Answer]:
         """Process one event batch, and return its classified results."""

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.journal.records import Started
-from ripieno.orchestrator.runs.replay.run_status import read_status
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+from ripieno.orchestrator.records.run_status import read_status
+from ripieno.orchestrator.records.stored_run_reader import read_run
 
 
 class Difference(NamedTuple):

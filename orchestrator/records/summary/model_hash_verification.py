@@ -12,6 +12,7 @@ from ripieno.orchestrator.engine.journal.records import Ended
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.safe_file_writes import open_file
 from ripieno.orchestrator.errors import BadInput, JournalDamaged
+from ripieno.orchestrator.records.migrations.first_release import is_first_release
 
 
 class ModelFileChanged(BadInput):
@@ -61,8 +62,7 @@ def verify_model_file(files: RunFolder, file: Path) -> None:
         raise ModelFileChanged(
             files.run, str(file), "cannot be verified, because the run's journal does not record the end of the run"
         )
-    unrecorded = JournalReader(files.journal, files.run).is_first_release()
-    if not unrecorded and not _has_digest(file, ended.models.get(name, "")):
+    if not is_first_release(files) and not _has_digest(file, ended.models.get(name, "")):  # it recorded no hashes
         raise ModelFileChanged(files.run, str(file), "is not the file that the run saved: its SHA-256 differs")
 
 

@@ -19,11 +19,10 @@ from ripieno.orchestrator.engine.core.messages import (
     Result,
 )
 from ripieno.orchestrator.engine.core.quorum_config_requirements import Need
-from ripieno.orchestrator.runtime.summary.late_worker_results import LEASED_ID
-from ripieno.orchestrator.runtime.summary.run_outcome_types import TimeSaved
-from ripieno.orchestrator.runtime.summary.worker_timings import GRADIENTS, STOPPED
+from ripieno.orchestrator.records.summary.late_worker_results import LEASED_ID
+from ripieno.orchestrator.records.summary.run_outcome_types import TimeSaved
+from ripieno.orchestrator.records.summary.worker_timings import GRADIENTS, STOPPED
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.train.backup_workers.round_time_estimates import Tail
 
 WINDOW = 32
 """Rounds that are evaluated together. As many again are kept, so that their late gradients can still arrive."""
@@ -176,7 +175,7 @@ class FullQuorumEstimate:
             present = (name for name in times_s if self.spans[name][0] <= closed.round <= self.spans[name][1])
             slowest_s = max((_look_up(times_s[name], numbers[name], closed.round) for name in present), default=0.0)
             tail_s = min(closed.closed_s - closed.met_s, inf if ratio else self.full_tail_s)
-            full_s += float(Tail(tail_s, ratio).add_to(slowest_s))
+            full_s += slowest_s + max(ratio * slowest_s, tail_s)
         used = sum(min(closed.arrived / closed.present, 1.0) for closed in rounds) / len(rounds)
         return self.totals[0] + actual_s, self.totals[1] + full_s, self.totals[2] + used * full_s
 

@@ -4,29 +4,33 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import cached_property
-from pkgutil import resolve_name
 from typing import TYPE_CHECKING
 
 import msgspec
 
+from ripieno.orchestrator.engine.journal.reader import JournalReader
+from ripieno.orchestrator.engine.outcomes.outcome_records import TrialUpdate
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.orchestrator.engine.storage.trial_log import TrialUpdate, read_trial_log
 from ripieno.orchestrator.engine.storage.withheld_values import load_spec
+from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.records.stored_outcomes import read_trial_updates, warn_of_problems
+from ripieno.orchestrator.records.stored_run_reader import read_run
 from ripieno.orchestrator.records.stored_specs import parse_stored
-from ripieno.orchestrator.runtime.models.trial_table_rows import TRIALS, TrialRow, build_trial_table
-from ripieno.orchestrator.runtime.summary.model_hash_verification import read_end_record
-from ripieno.orchestrator.runtime.verb_operations import RECOVER_TRIAL_LOG
+from ripieno.orchestrator.records.summary.model_hash_verification import read_end_record
+from ripieno.orchestrator.records.trial_table_rows import TRIALS, Curve, TrialRow, build_trial_table
 from ripieno.orchestrator.spec import Spec
 
 if TYPE_CHECKING:
     import pyarrow as pa
+
+_decode_curve = msgspec.msgpack.Decoder(list[tuple[float, float]]).decode
 
 
 @dataclass
 class StoredTrials:
     """A search's trials. They are read on first use, and do not change afterwards.
 
-    Its properties raise OSError, ValueError, JournalDamaged or DecisionMismatch.
+    Its properties raise OSError, ValueError or JournalDamaged.
 
     Attributes:
         is_partial: The search has not finished.
@@ -45,9 +49,11 @@ class StoredTrials:
         if self.has_results:
             with pa.OSFile(str(self.files.results / TRIALS)) as file:
                 return pa.ipc.open_file(file).read_all()
-        decode = msgspec.msgpack.Decoder(list[tuple[float, float]]).decode
-        curves = (decode(self.log.points[row.trial]) for row in self.rows)
+        curves = (self.read_curve(row.trial) for row in self.rows)
         return build_trial_table(self.rows, curves).replace_schema_metadata(self.log.metadata)
+
+    def read_curve(self, trial: int) -> Curve:
+        return _decode_curve(self.log.points[trial])
 
     @cached_property
     def rows(self) -> list[TrialRow]:
@@ -61,13 +67,31 @@ class StoredTrials:
             rows[number] = replace(rows[number], on_front=True)
         return [*rows.values()]
 
-    @cached_property
+    @property
     def log(self) -> TrialUpdate:
-        """The published trials. A bundle and the run of an earlier release have none, so their journal is replayed."""
-        if (published := read_trial_log(self.files.trial_log)) is not None:
-            return published
-        recovered: TrialUpdate = resolve_name(RECOVER_TRIAL_LOG)(self.files)
-        return recovered
+        """The trials in the run's outcome log, without the changes that `problems` names."""
+        return self._read[0]
+
+    @property
+    def problems(self) -> list[str]:
+        """A sentence for each part of the log that cannot be read."""
+        return self._read[1]
+
+    def require_all(self) -> None:
+        """Raise BadInput if some trials of an unfinished search cannot be read, so that none is taken for the best."""
+        if not self.has_results and self.problems:
+            raise BadInput(
+                f"some trials of the search {self.files.run} cannot be read: {self.problems[0]}. "
+                f"`ripieno resume {self.files.run}` writes them again"
+            )
+
+    @cached_property
+    def _read(self) -> tuple[TrialUpdate, list[str]]:
+        if JournalReader(self.files.journal, self.files.run).started() is None:
+            return TrialUpdate(), []
+        trials, problems = read_trial_updates(read_run(self.files.path))
+        warn_of_problems(self.files.run, problems)
+        return trials, problems
 
 
 def read_stored_trials(files: RunFolder) -> StoredTrials:

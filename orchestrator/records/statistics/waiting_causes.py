@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from math import fsum
 from statistics import median, median_low
 from typing import NamedTuple
@@ -10,7 +10,16 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import asdict, astuple
 
-from ripieno.orchestrator.train.balancing.speed_estimation import TOLERANCE
+from ripieno.orchestrator.engine.core.messages import COST, LOADING, StepEnd
+
+MIN_STEPS, TOLERANCE = 4, 1.03
+"""A rank is slow once that many steps have shown it to take more than this multiple of the usual time."""
+
+RECORDS_PER_STEP = 16
+"""With more gradients per step, several of a worker's share one record, so that the engine's work does not grow."""
+
+TICKS_PER_S = 2**17
+"""Times are rounded to a tick, which lets a report compress."""
 
 REMEDIES = {
     "slow_ranks": "put more micro-batches in each step, split the batches, or replace the slow host",
@@ -104,3 +113,37 @@ def attribute_step(last: RankStep, mean: RankStep, pace: float, usual: float, *,
         return WaitingTime(data_loading=loading_s + min(excess_s, 0.0), pauses=max(excess_s, 0.0))
     scale = excess_s / explained
     return WaitingTime(slow * scale, unequal * scale, loading_s, paused * scale)
+
+
+def find_step_end(gradients: Sequence[tuple[str, float, Mapping[str, float]]]) -> StepEnd | None:
+    """Summarize a step from the worker, time and metrics of each gradient that it used. None if it used none.
+
+    If no gradient has a cost, each costs 1. Otherwise those without one are left out.
+    """
+    parts = _add_by_worker([gradient for gradient in gradients if COST in gradient[2]] or gradients)
+    if not parts:
+        return None
+    position, mean = summarize_step(list(parts.values()))
+    worker = list(parts)[position]
+    last = parts[worker]
+    return StepEnd(
+        worker=worker,
+        cost=last.cost,
+        compute_s=round_time(last.compute_s),
+        loading_s=round_time(last.loading_s),
+        mean_cost=mean.cost,
+        mean_compute_s=round_time(mean.compute_s),
+    )
+
+
+def _add_by_worker(gradients: Iterable[tuple[str, float, Mapping[str, float]]]) -> dict[str, RankStep]:
+    parts: dict[str, RankStep] = {}
+    for worker, busy_s, metrics in gradients:
+        loading_s = min(metrics.get(LOADING, 0.0), busy_s)
+        cost, compute_s, loaded_s = parts.get(worker, (0.0, 0.0, 0.0))
+        parts[worker] = RankStep(cost + metrics.get(COST, 1.0), compute_s + busy_s - loading_s, loaded_s + loading_s)
+    return parts
+
+
+def round_time(time_s: float) -> float:
+    return round(time_s * TICKS_PER_S) / TICKS_PER_S

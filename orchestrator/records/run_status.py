@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import psutil
-
-from ripieno.orchestrator.engine.journal.lock import JournalLock, LockHolder, read_lock_holder
+from ripieno.orchestrator.engine.journal.engine_presence import find_engine
+from ripieno.orchestrator.engine.journal.lock import LockHolder
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.spaces.trial_score import to_score
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import get_start_time_s, list_run_folders
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, read_file, write_durably
 from ripieno.orchestrator.engine.storage.uris import redact_credentials, redact_spec
-from ripieno.orchestrator.errors import JournalDamaged, JournalHeld
-from ripieno.orchestrator.runs.replay.metric_direction import Direction, find_direction
-from ripieno.orchestrator.runtime.summary.model_hash_verification import are_models_unchanged, read_end_record
-from ripieno.orchestrator.runtime.summary.run_outcome_file import load_outcome_at
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.errors import JournalDamaged
+from ripieno.orchestrator.records.metric_direction import Direction, find_direction
+from ripieno.orchestrator.records.summary.model_hash_verification import are_models_unchanged, read_end_record
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome_at
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 
 QUEUE_STATUSES = ("paused", "cancelled", "failed")
 """Statuses that a controller records in a run's folder, because the engine does not know why it was stopped."""
@@ -121,38 +119,6 @@ def read_status_or_damage(folder: Path) -> Run:
         return read_status(folder, verify_models=False)
     except JournalDamaged as damaged:
         return Run(folder, {}, get_start_time_s(folder), "damaged", None, (str(damaged),))
-
-
-def has_engine(files: RunFolder) -> bool:
-    """Return whether an engine is running the run, on any host."""
-    return find_engine(files) is not None or is_held_elsewhere(files)
-
-
-def is_held_elsewhere(files: RunFolder) -> bool:
-    """Return whether an engine on another host holds the run's journal."""
-    holder = read_lock_holder(files.journal)
-    if not holder.pid or holder.host == socket.gethostname():
-        return False
-    try:
-        JournalLock(files.journal).release()
-    except (JournalHeld, OSError) as error:
-        return isinstance(error, JournalHeld)
-    return False
-
-
-def find_engine(files: RunFolder) -> LockHolder | None:
-    """Return the holder of the journal lock, if it is alive on this machine and the run has not ended since."""
-    try:
-        locked_s = (files.journal / "lock").stat().st_mtime
-        if files.outcome.exists() and files.outcome.stat().st_mtime >= locked_s:
-            return None
-        holder = read_lock_holder(files.journal)
-        if holder.host != socket.gethostname():
-            return None
-        process = psutil.Process(holder.pid)
-        return holder if process.create_time() <= locked_s + 1 and process.status() != psutil.STATUS_ZOMBIE else None
-    except OSError, psutil.Error:
-        return None
 
 
 def list_all_runs(state: Path) -> list[Run]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
-from ripieno.orchestrator.runtime.summary.run_outcome_types import SUBJECT_ROW, Outcome
+from ripieno.orchestrator.records.summary.run_outcome_types import SUBJECT_ROW, Outcome
 from ripieno.orchestrator.text_formatting import format_headline
 
 REPEATED_ROWS = frozenset(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import msgspec
 
@@ -23,8 +23,8 @@ from ripieno.orchestrator.engine.storage.withheld_values import (
     save_withheld,
 )
 from ripieno.orchestrator.errors import JournalDamaged, UnsupportedRelease
-from ripieno.orchestrator.records.stored_specs import NewerFormat, parse_stored
-from ripieno.orchestrator.runs.compat.first_release_journal import complete_start_record
+from ripieno.orchestrator.records.migrations.first_release import complete_start_record, find_release_commit
+from ripieno.orchestrator.records.stored_specs import NewerFormat, parse_stored, read_format
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.environment_section import Environment
 from ripieno.orchestrator.spec.multi_stage_specs import find_model_stage, list_stage_names
@@ -42,6 +42,11 @@ class RecordedRun(NamedTuple):
     journal: JournalReader
     started: Started
     spec: Spec
+
+    @property
+    def format(self) -> int:
+        """The format in which the run was started."""
+        return read_format(cast("Mapping[str, Any]", self.started.spec))
 
 
 class Resubmission(msgspec.Struct, frozen=True):
@@ -90,8 +95,7 @@ def read_run(folder: Path) -> RecordedRun:
     except ValueError as error:
         reason = " ".join(str(error).split())
         raise JournalDamaged(str(files.journal), 0, f"this version cannot read the run's spec: {reason}") from None
-    if journal.is_first_release():
-        started = complete_start_record(started)
+    started = complete_start_record(files, started)
     start_folder, *paths = (str(_locate_folder(files, path)) for path in (started.folder, *started.paths))
     return _apply_resubmission(
         RecordedRun(files, journal, started._replace(folder=start_folder, paths=tuple(paths)), spec)
@@ -132,21 +136,10 @@ def _apply_resubmission(run: RecordedRun) -> RecordedRun:
     return run._replace(started=started._replace(folder=new.cwd, paths=paths), spec=spec)
 
 
-def read_replayable(folder: Path) -> RecordedRun:
-    """Open a run whose journal will be replayed.
-
-    Raises:
-        UnsupportedRelease: The first release wrote it. See also `read_run`.
-    """
-    run = read_run(folder)
-    if run.journal.is_first_release():
-        raise UnsupportedRelease(
-            run.files.run,
-            "the run was written by Ripieno's first release (commit 06598dc); install that release for this command. "
-            "The current version can still list, show, report, export and resume the run, "
-            "and load its model with `start: run:NAME`",
-        )
-    return run
+def name_release(run: RecordedRun) -> str:
+    """Return the release that started a run, for a message."""
+    commit = find_release_commit(run.files, run.format)
+    return f"Ripieno {run.started.code.version}" + (f" (commit {commit})" if commit else "")
 
 
 def require_records(run: RecordedRun) -> None:
@@ -154,9 +147,9 @@ def require_records(run: RecordedRun) -> None:
     snapshots, numbers, since = Snapshots(run.files.snapshots), list_segments(run.files.journal), 0
     if run.files.snapshots.is_dir() and run.spec.keep_journal == "since_snapshot":
         since = snapshots.find_oldest_position()
-    elif run.files.snapshots.is_dir() and run.spec.train and numbers[-1] - numbers[0] < len(numbers):
+    elif run.files.snapshots.is_dir() and numbers[-1] - numbers[0] < len(numbers):
         run.journal.read_last_header()  # checks the order of all segments
-        since = snapshots.find_oldest_replayed()  # a training's statistics are in its snapshots
+        since = snapshots.find_oldest_replayed()
     for _ in run.journal.records(since):
         pass
 

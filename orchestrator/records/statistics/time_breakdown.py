@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from ripieno.orchestrator.engine.core.messages import CONTROL, Actions, Counts, EventBatch, Joined, Left, Result
-from ripieno.orchestrator.runs.statistics.run_statistics import Summary
-from ripieno.orchestrator.runtime.summary.late_worker_results import Answer, Verdict
-from ripieno.orchestrator.runtime.summary.run_outcome_types import WorkerStats
+from ripieno.orchestrator.records.statistics.run_statistics import Summary
+from ripieno.orchestrator.records.summary.late_worker_results import Answer, Verdict
+from ripieno.orchestrator.records.summary.run_outcome_types import WorkerStats
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.text_formatting import format_seconds
 

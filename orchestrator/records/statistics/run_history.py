@@ -1,20 +1,29 @@
-"""Chart data accumulated from a run's journal in constant memory: metrics, rounds and worker activity."""
+"""Chart data accumulated from a run's outcomes in constant memory: metrics, rounds and worker activity."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from ripieno.orchestrator.engine.core.messages import CONTROL, RANK, Actions, Cause, Counts, EventBatch, Joined, Left
-from ripieno.orchestrator.engine.journal.stored_statistics import decode_statistics
-from ripieno.orchestrator.runs.replay.live_journal_reader import JournalFollower
-from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
-from ripieno.orchestrator.runs.statistics.run_statistics import Summary
-from ripieno.orchestrator.runtime.strategy.worker_metric_aggregation import HOOK_PREFIXES
-from ripieno.orchestrator.runtime.summary.late_worker_results import Verdict
+from ripieno.orchestrator.engine.core.messages import (
+    CONTROL,
+    HOOK_PREFIXES,
+    RANK,
+    Actions,
+    Cause,
+    Counts,
+    EventBatch,
+    Joined,
+    Left,
+)
+from ripieno.orchestrator.engine.outcomes.outcome_records import EngineStart
+from ripieno.orchestrator.records.statistics.run_statistics import Summary
+from ripieno.orchestrator.records.stored_outcomes import OutcomeFollower
+from ripieno.orchestrator.records.stored_run_reader import read_run
+from ripieno.orchestrator.records.summary.late_worker_results import Verdict
 
 CELLS = 240
 """Maximum number of cells. After a few seconds, more than half of them are in use."""
@@ -107,13 +116,8 @@ class History:
     connected: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
     lost_ranks: list[LostRank] = field(default_factory=list)
 
-    @staticmethod
-    def decode(stored: Mapping[str, str]) -> History:
-        """Return the history in a snapshot's statistics. Raises KeyError."""
-        history = decode_statistics(stored, History)
-        if "Summary.1" in stored:  # format 1 has it beside the history
-            history.summary = decode_statistics(stored, Summary)
-        return history
+    def observe_start(self, start: EngineStart) -> None:
+        self.summary.observe_start(start)
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         """Process one event batch; see `Observer`."""
@@ -150,9 +154,9 @@ class History:
                 lost.returned_s = at_s
 
 
-def read_history(folder: Path) -> JournalFollower[History]:
-    """Read a run's journal up to its end or failure. Errors and cost are those of `explain.decisions`."""
-    follower = JournalFollower(read_run(folder), History, History.decode)
+def read_history(folder: Path) -> OutcomeFollower[History]:
+    """Read a run's outcomes so far. Raises JournalDamaged. Cost: 20 µs per result."""
+    follower = OutcomeFollower(read_run(folder), History)
     follower.read_new_records()
     return follower
 

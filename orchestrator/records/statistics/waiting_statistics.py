@@ -18,10 +18,16 @@ from ripieno.orchestrator.engine.core.messages import (
     Result,
     StepEnd,
 )
-from ripieno.orchestrator.runtime.summary.worker_timings import GRADIENTS
-from ripieno.orchestrator.train.balancing.speed_estimation import MIN_STEPS, TOLERANCE
-from ripieno.orchestrator.train.balancing.waiting_causes import RankStep, WaitingTime, attribute_step
-from ripieno.orchestrator.train.strategy.step_reporting import RECORDS_PER_STEP, find_step_end
+from ripieno.orchestrator.records.statistics.waiting_causes import (
+    MIN_STEPS,
+    RECORDS_PER_STEP,
+    TOLERANCE,
+    RankStep,
+    WaitingTime,
+    attribute_step,
+    find_step_end,
+)
+from ripieno.orchestrator.records.summary.worker_timings import GRADIENTS
 
 WINDOW = 16
 """The number of a worker's latest gradients that decide whether it is slow."""

@@ -5,19 +5,19 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from hashlib import sha256
-from math import isfinite, nan
+from math import isfinite
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Ended
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.safe_file_writes import read_file, write_durably
 from ripieno.orchestrator.errors import JournalDamaged
-from ripieno.orchestrator.runtime.summary.model_hash_verification import hash_journal_end, read_end_record
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.records.migrations.first_release import complete_unsealed_outcome
+from ripieno.orchestrator.records.summary.model_hash_verification import hash_journal_end, read_end_record
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 
 SEAL = "seal"
 """JSON key of two SHA-256 checksums: one of the outcome's fields, one of the journal end that they describe."""
@@ -53,8 +53,10 @@ def load_outcome_at(folder: Path, ended: Ended | None) -> Outcome | None:
     files = RunFolder(folder)
     try:
         content = json.loads(read_file(files.outcome))
-        if SEAL not in content and JournalReader(files.journal, files.run).is_first_release():
-            return _read_unsealed(content, folder, ended)
+        if SEAL not in content and (completed := complete_unsealed_outcome(files, content)):
+            outcome = msgspec.convert(completed, Outcome, dec_hook=_decode_path)
+            is_current = outcome.outcome == (ended.outcome if ended else "interrupted")
+            return _complete_tags(_relocate(outcome, folder)) if is_current else None
         seal = content.pop(SEAL)
         metrics = {name: float(metric) for name, metric in content["metrics"].items()}
         outcome = msgspec.convert(content | {"metrics": metrics}, Outcome, dec_hook=_decode_path)
@@ -67,19 +69,20 @@ def load_outcome_at(folder: Path, ended: Ended | None) -> Outcome | None:
     except ValueError, KeyError, TypeError, AttributeError, RecursionError:
         return None
     if seal == _compute_seal(content, hash_journal_end(files, ended)):
-        return _relocate(outcome, folder)
+        return _complete_tags(_relocate(outcome, folder))
     if isinstance(seal, dict) and seal.get("content") == _compute_seal(content, "")["content"]:
         _require_end(files, outcome)
     return None
 
 
-def _read_unsealed(content: dict[str, Any], folder: Path, ended: Ended | None) -> Outcome | None:
-    """Read an outcome of the first release, which wrote no seal, and null for a number that is not finite."""
-    metrics = {name: nan if value is None else value for name, value in content["metrics"].items()}
-    saved = content["time_saved"] and {"workers": len(content["workers"]), "unfinished": 0, **content["time_saved"]}
-    outcome = msgspec.convert(content | {"metrics": metrics, "time_saved": saved}, Outcome, dec_hook=_decode_path)
-    is_current = outcome.outcome == (ended.outcome if ended else "interrupted")
-    return _relocate(outcome, folder) if is_current else None
+def _complete_tags(outcome: Outcome) -> Outcome:
+    """Add the tags that the conversion of a search has recovered, if it names a choice but not that trial."""
+    if "ripieno.chosen" not in outcome.tags or "ripieno.chosen_trial" in outcome.tags:
+        return outcome
+    from ripieno.orchestrator.records.stored_outcomes import locate_outcomes  # deferred: imports pydantic
+    from ripieno.orchestrator.records.stored_run_reader import read_run
+
+    return replace(outcome, tags={**locate_outcomes(read_run(outcome.folder)).conversion.tags, **outcome.tags})
 
 
 def _relocate(outcome: Outcome, folder: Path) -> Outcome:

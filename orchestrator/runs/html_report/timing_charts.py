@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from ripieno.orchestrator.runs.statistics.run_statistics import RoundMeans, Summary
+from ripieno.orchestrator.records.statistics.run_statistics import RoundMeans, Summary
+from ripieno.orchestrator.records.summary.run_outcome_types import WorkerStats
 from ripieno.orchestrator.runtime.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.runtime.result_files.chart_types import TIME, Chart, Series, build_band, classify_values
 from ripieno.orchestrator.runtime.result_files.png_charts import draw_charts
-from ripieno.orchestrator.runtime.summary.run_outcome_types import WorkerStats
 
 MAX_WORKERS = 24
 # The round time axis ends at MARGIN times the CUT quantile, which cuts off spikes.

@@ -5,13 +5,15 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from ripieno.orchestrator.engine.core.engine_interfaces import Strategy
-from ripieno.orchestrator.engine.spaces.trial_score import WORST
-from ripieno.orchestrator.runtime.models.trial_table_rows import format_config_value
+from ripieno.orchestrator.records.trial_table_rows import TrialRow, format_config_value
 from ripieno.orchestrator.runtime.result_files.final_results_payload import STATUS
 from ripieno.orchestrator.search.strategy.objective_function_search import ObjectiveTrials
 from ripieno.orchestrator.search.strategy.search_steering import SteeredSearch
 from ripieno.orchestrator.search.strategy.trial_records import Status, Trial
+from ripieno.orchestrator.search.trial_settings_and_results import build_trial_row
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking import ChildRun
 from ripieno.orchestrator.tracking.failure_tags import CAUSE
@@ -90,33 +92,39 @@ class EndedTrials(TrialSource):
 def watch_trials(spec: Spec, strategy: Strategy) -> EndedTrials | None:
     """Return the source of nested runs if every trial gets one. By default, a command creates its own."""
     assert isinstance(strategy, ObjectiveTrials)
+    return EndedTrials(spec, strategy) if logs_every_trial(spec) else None
+
+
+def logs_every_trial(spec: Spec) -> bool:
     choice = spec.tracking.trial_runs
-    logs_all = choice == "all" or (choice == "auto" and not spec.runs_command)
-    return EndedTrials(spec, strategy) if logs_all else None
+    return choice == "all" or (choice == "auto" and spec.searches_objective and not spec.runs_command)
 
 
 def build_trial_run(strategy: ObjectiveTrials, number: int, *, is_kept: bool = False) -> ChildRun:
     """Return a trial's nested run. The status of a kept trial is final, so it is also a parameter."""
-    trial = strategy.trials[number]
-    metric = strategy.settings.metric
-    value = strategy.to_value(trial.score)
-    last = round(trial.epochs)
-    metrics = [(metric, reported, round(step)) for step, reported in trial.points]
-    if trial.score > WORST and metrics[-1:] != [(metric, value, last)]:
+    trial, settings = strategy.trials[number], strategy.settings
+    row = build_trial_row(number, trial, settings.mode, None, rank=None, config=trial.config, metrics=trial.others)
+    child = convert_trial_row(row, settings.metric, has_logged_curves=number >= len(settings.earlier))
+    return replace(child, params={"status": row.status, **child.params}) if is_kept else child
+
+
+def convert_trial_row(row: TrialRow, metric: str, *, has_logged_curves: bool) -> ChildRun:
+    """Return the nested run of a function's or command's trial. Its worker may have logged the curves already."""
+    last = round(row.epochs)
+    metrics = [(metric, reported, round(step)) for step, reported in row.points]
+    if row.value is not None and metrics[-1:] != [(metric, row.value, last)]:
         last += bool(metrics)
-        metrics.append((metric, value, last))
-    if number >= len(strategy.settings.earlier):
-        del metrics[:-1]  # its worker has logged the curves
-    metrics += [(name, other, last) for name, other in trial.others.items()]
-    params = {"status": trial.status.value} if is_kept else {}
-    params |= {name: format_config_value(chosen) for name, chosen in trial.config.items()}
+        metrics.append((metric, row.value, last))
+    if has_logged_curves:
+        del metrics[:-1]
+    metrics += [(name, other, last) for name, other in row.metrics.items()]
     return ChildRun(
-        f"trial-{number}",
-        f"trial {number}",
-        params,
+        f"trial-{row.trial}",
+        f"trial {row.trial}",
+        {name: format_config_value(chosen) for name, chosen in row.config.items()},
         metrics,
-        trial.began_s,
-        max(trial.began_s, trial.ended_s),
-        outcome="failed" if trial.status in (Status.FAILED, Status.DIVERGED) else "done",
-        tags={STATUS: trial.status.value, CAUSE: trial.cause},
+        row.began_s,
+        max(row.began_s, row.ended_s),
+        outcome="failed" if row.status in (Status.FAILED, Status.DIVERGED) else "done",
+        tags={STATUS: str(row.status), CAUSE: row.cause},
     )

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from ripieno.orchestrator.engine.storage.run_lookup import format_sync_command
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 
 NOT_REGISTERED = "the model is saved but not registered"
 """The start of the failure's reason."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ripieno.orchestrator.runtime.summary.run_outcome_types import Waiting
+from ripieno.orchestrator.records.summary.run_outcome_types import Waiting
 from ripieno.orchestrator.text_formatting import format_duration
 
 NOTABLE_S = 0.5
