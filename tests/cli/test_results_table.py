@@ -40,7 +40,7 @@ def print_method(spec, **fields) -> str:
         ({"task": "", "search": {**SEARCH, "objective": "mine:f", "advisor": "tune"}}, "search tune"),
         ({"search": SEARCH, "then": [{"merge": MERGE}]}, "search asha, then merge ensemble or uniform"),
         ({"task": "", "command": {"args": ["true"]}}, ""),
-        ({"train": {"workers": 4}, "behavior": 1000}, ""),
+        ({"train": {"workers": 4}, "format": 1000}, ""),
         ({"train": "damaged"}, ""),
     ],
 )

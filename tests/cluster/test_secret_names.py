@@ -134,7 +134,6 @@ def test_a_models_arguments_name_a_secret_instead_of_holding_it(model, refused):
     assert list_refused(**spec, train=train) == [f"train.model.{refused}"] * bool(refused)
     later = list_refused(**spec, train=train, then=[{"train": train}])
     assert {*later} == ({f"{stage}train.model.{refused}" for stage in ("", "then.0.")} if refused else set())
-    assert list_refused(**spec, train=train, behavior=7) == []
 
 
 @pytest.mark.parametrize("value", [SECRET, "secret:LISTED"])

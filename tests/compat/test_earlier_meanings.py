@@ -29,24 +29,23 @@ def test_a_function_search_returns_its_best_trial_although_most_trials_fail(tria
     assert core.strategy.final_metrics == {"best_loss": min(usable)}
 
 
-@pytest.mark.parametrize(("behavior", "expected"), [({}, "done"), ({"behavior": 3}, "failed")])
-def test_a_task_search_returns_its_best_trial_although_most_trials_fail(tmp_path, behavior, expected):
+def test_a_task_search_returns_its_best_trial_although_most_trials_fail(tmp_path):
     space = {"model.width": {"choice": [*range(-9, 0), 4, 5]}}
     search = {"workers": 2, "space": space, "method": "grid", "epochs": 0.1, "confirm": None}
     spec = {"task": "tests.support.digits_task:Digits", "search": search, "state": str(tmp_path), **UNTRACKED}
-    outcome = start(ripieno.Spec(**spec, **behavior), open_pool=open_inline_pool)
-    assert outcome.outcome == expected, outcome.reason
+    outcome = start(ripieno.Spec(**spec), open_pool=open_inline_pool)
+    assert outcome.outcome == "done", outcome.reason
     assert "9 of 11" in str(outcome)
 
 
 @pytest.mark.parametrize("rule", ["median", {"trimmed_mean": {"part": 0.34}}, {"krum": {"byzantine": 0}}], ids=str)
 def test_a_robust_rule_accepts_sampling_by_size_and_learns_what_it_did_before(tmp_path, rule):
-    """The oracle is the same spec under that release's behavior version."""
+    """The oracle is the same spec as that release stored it."""
 
-    def train(**behavior):
+    def train(**stored):
         federate = {**NATURAL, "workers": 2, "clients_per_round": 3, "rounds": 60, "aggregation": rule}
         federate["draw"] = {"by": "samples"}
-        spec = check({"task": f"{TASKS}Skewed", "federate": federate, "state": str(tmp_path), **UNTRACKED, **behavior})
+        spec = check({"task": f"{TASKS}Skewed", "federate": federate, "state": str(tmp_path), **UNTRACKED, **stored})
         return ripieno.load(start(spec, open_pool=open_inline_pool).run, state=tmp_path).weight.item()
 
     assert train() == pytest.approx(train(behavior=2), abs=0.15)

@@ -31,7 +31,7 @@ LISTS = {
 RESPELLED = {
     (FIRST, "orchestrator:Spec"): ["threads"],  # still 1, unless a worker reserves several cores
     (FIRST, "trainers.merging:Kept.put"): ["name", "made"],  # takes both forms by position
-    ("5b17cb43", "ripieno:Spec"): ["behavior"],  # still the newest version
+    ("5b17cb43", "ripieno:Spec"): ["behavior"],  # Ripieno's own record, which is now `format`
     ("5829c4c8", "ripieno:Spec"): ["behavior"],
     ("583ace83", "ripieno:Spec"): ["behavior"],
     ("690679b0", "ripieno:Spec"): ["behavior"],

@@ -19,7 +19,6 @@ from mlflow.types import TensorSpec
 from torch import nn
 
 import ripieno
-from ripieno._shared.behaviors import BEHAVIOR
 from ripieno.data import ArrowData
 from ripieno.orchestrator.tracking.model_registration import _complete_signature
 from tests.support.model_routes import STILL, invoke, load_logged, run
@@ -127,10 +126,9 @@ class Images(ripieno.Task):
         return torch.utils.data.TensorDataset(torch.arange(24.0).view(4, 2, 3), torch.tensor([0, 1, 0, 1]))
 
 
-@pytest.mark.parametrize("behavior", [6, BEHAVIOR])
-def test_a_plain_tasks_model_answers_as_before_and_takes_other_numbers_if_it_is_new(behavior, tmp_path, monkeypatch):
+def test_a_plain_tasks_model_answers_as_before_and_takes_other_numbers(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    trained = run(f"{__name__}:Images", train=STILL | {"batch_size": 2}, behavior=behavior)
+    trained = run(f"{__name__}:Images", train=STILL | {"batch_size": 2})
     served, module = load_logged(trained), ripieno.load(trained.run).requires_grad_(False)
     folder, images = next(tmp_path.glob("logged-*")), np.arange(12, dtype=np.float32).reshape(2, 2, 3)
     expected = module(torch.from_numpy(images))
@@ -139,10 +137,9 @@ def test_a_plain_tasks_model_answers_as_before_and_takes_other_numbers_if_it_is_
         torch.testing.assert_close(bare(torch.from_numpy(images)), expected)
     inputs = [images, pd.DataFrame({"x": list(images.reshape(2, 6))})]
     requests = [({key: images.tolist()}, "application/json") for key in ("inputs", "instances")]
-    if behavior == BEHAVIOR:
-        table = pd.DataFrame(images.reshape(2, 6).astype(float), columns=[*"abcdef"])
-        inputs += [images.astype(float), images.astype(int), table, table.convert_dtypes()]
-        requests += [(table.to_csv(index=False), "text/csv"), ({"dataframe_split": table.to_dict("split")},)]
+    table = pd.DataFrame(images.reshape(2, 6).astype(float), columns=[*"abcdef"])
+    inputs += [images.astype(float), images.astype(int), table, table.convert_dtypes()]
+    requests += [(table.to_csv(index=False), "text/csv"), ({"dataframe_split": table.to_dict("split")},)]
     for given in inputs:
         answer = served.predict(given)
         assert (type(answer), answer.dtype) == (np.ndarray, np.float32)

@@ -26,6 +26,7 @@ from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.run_submission import reveal_secrets
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.withheld_values import SecretsMissing, insert_submitted
+from ripieno.orchestrator.records.stored_specs import drop_format
 from ripieno.orchestrator.runs.client.credentials_file import FILE, Access
 from ripieno.orchestrator.runs.client.errors import Refused
 from ripieno.orchestrator.runs.client.script_access import make_script_token
@@ -289,7 +290,7 @@ def test_an_entry_of_an_earlier_release_keeps_the_secrets_in_its_spec(cluster, a
     spec = {"command": ["a", "--hf_token=made-up-option"]}
     api.operator.submit(spec, name="old")
     files = RunFolder(cluster.queue.state / "old")
-    earlier = insert_submitted(files, cluster.queue.get("old").spec) | {"behavior": 7}
+    earlier = drop_format(insert_submitted(files, cluster.queue.get("old").spec)) | {"behavior": 7}
     cluster.queue.change("old", spec=earlier)
     files.submission.unlink()
     assert insert_submitted(files, cluster.queue.get("old").spec) == earlier

@@ -45,7 +45,7 @@ class Uploads(list[Work]):
         self.extend(one.work for one in actions.submit if one.work.kind.endswith("_update"))
 
 
-def run(state: Path, pool: type[InlinePool], behavior: int = 2, **options: Any) -> tuple[Outcome, int]:
+def run(state: Path, pool: type[InlinePool], **options: Any) -> tuple[Outcome, int]:
     """Return the outcome and the number of uploaded models."""
     federate = {
         "workers": WORKERS,
@@ -57,7 +57,7 @@ def run(state: Path, pool: type[InlinePool], behavior: int = 2, **options: Any) 
         "local": {"epochs": 1, "batch_size": 32, "drop_last": True, "optimizer": {"name": "sgd", "lr": 0.1}},
         **options,
     }
-    common = {"state": str(state), "tracking": {"enabled": False}, "behavior": behavior}
+    common = {"state": str(state), "tracking": {"enabled": False}}
     spec, uploads = Spec.model_validate({"task": f"{__name__}:Stateful", "federate": federate, **common}), Uploads()
     outcome = start(
         spec,
@@ -78,6 +78,6 @@ def test_host_side_averaging_matches_separate_updates(tmp_path: Path, options: d
     assert replay(remote.folder).same
 
 
-@pytest.mark.parametrize("options", [{"aggregation": "median"}, {"deadline_s": 600}, {"behavior": 1}])
+@pytest.mark.parametrize("options", [{"aggregation": "median"}, {"deadline_s": 600}])
 def test_updates_are_not_averaged_if_an_option_needs_each_one(tmp_path: Path, options: dict[str, Any]) -> None:
     assert run(tmp_path, OtherHostsPool, **options)[1] == ROUNDS * CLIENTS

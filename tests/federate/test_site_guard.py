@@ -26,7 +26,7 @@ from ripieno.orchestrator.federate.strategy.settings_and_metrics import build_lo
 from ripieno.orchestrator.federate.verb_definition import build_preparation, build_settings
 from ripieno.orchestrator.runs.preflight.validate_spec import check_statically
 from ripieno.orchestrator.runtime.workers.federated_result_validation import make_result_validator
-from ripieno.orchestrator.runtime.workers.worker_process_setup import SERVES_GUARDED_SITES, TaskSettings
+from ripieno.orchestrator.runtime.workers.worker_process_setup import TaskSettings
 from ripieno.orchestrator.spec import Spec
 from ripieno.protos import ripieno_pb2 as pb
 from ripieno.trainers import KINDS, Context
@@ -238,18 +238,28 @@ def test_a_setting_that_changes_midway_is_refused_by_its_spec_key(bench):
         ({"task": f"{MODULE}:tidy"}, {}, "task"),
         ({"seed": 7}, {}, "seed"),
         ({}, {"precision": "bfloat16"}, "federate.local.precision"),
-        ({}, {"behavior": 3}, "release"),
-        ({SERVES_GUARDED_SITES: None}, {}, "release"),
     ],
 )
 def test_another_run_is_declined_on_both_sides(bench, wire, change, compute, subject):
-    settings = encode_settings(describe()) | change
-    settings["compute"] |= compute
+    settings = encode_settings(describe())
+    settings["settings"] |= change
+    settings["settings"]["compute"] |= compute
     bench.start(describe(), settings=settings)
     error = bench.site.end()
     assert isinstance(error, CannotJoin)
     assert subject in str(error)
     assert any(subject in message.goodbye.reason for message in wire)
+
+
+@pytest.mark.parametrize("accepts", [False, True])
+@pytest.mark.parametrize("is_newer", [False, True])
+def test_a_server_of_another_release_is_declined(bench, accepts, is_newer):
+    sent = encode_settings(describe())
+    settings = sent | {"format": sent["format"] + 1} if is_newer else sent["settings"]
+    bench.start(describe(), settings=settings, accepts=accepts)
+    error = bench.site.end()
+    assert isinstance(error, CannotJoin)
+    assert "release" in str(error)
 
 
 @pytest.mark.parametrize("accepts", [False, True])

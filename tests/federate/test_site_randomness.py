@@ -6,10 +6,9 @@ from dataclasses import asdict
 import pytest
 import torch
 
-from ripieno._shared.behaviors import BEHAVIOR, FIRST_BEHAVIOR
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.trainers import Context, load_task
-from ripieno.trainers.model_execution_options import ComputeOptions, HookOptions, LoaderOptions
+from ripieno.trainers.model_execution_options import ComputeOptions, LoaderOptions
 from ripieno.trainers.rng_seeding import keep_draws_secret
 from tests.federate.test_site_join import SitePool, SiteThread, site
 from tests.support.drawing_tasks import SAMPLES, take_draws
@@ -30,8 +29,7 @@ def ask_twice(tmp_path):
     def ask_twice(name, params, processes=1, **options):
         """Join a new server, and return what the site draws for each of two equal requests."""
         task = f"tests.support.drawing_tasks:{name}"
-        defaults = {"behavior": BEHAVIOR, "seed_batches": True, "hooks": HookOptions(enabled=True)}
-        compute = ComputeOptions(**defaults | options)
+        compute = ComputeOptions(**options)
         weights = Context(load_task(task), 0).model({}).weights()
         served = SitePool(tmp_path / "shared", certificates, task, weights=weights, compute=compute)
         joining = SiteThread(site(served, certificates, tmp_path, processes=processes))
@@ -59,12 +57,11 @@ def require_independent(answers, places):
         ("Hooked", {}, {}, ["transform", "loss", "hook"]),
         ("Ordered", {}, {}, ["order"]),
         ("Drawing", {}, {"loader": LoaderOptions(num_workers=2)}, ["transform", "loss"]),
-        ("Drawing", {}, {"behavior": FIRST_BEHAVIOR, "seed_batches": False}, ["transform", "loss"]),
         ("Drawing", EVALUATION, {}, ["transform", "loss"]),
         ("OwnLoop", OWN, {}, ["fit", "transform", "loss"]),
         ("OwnLoop", OWN | EVALUATION, {}, ["evaluate"]),
     ],
-    ids=["hook", "order", "loader processes", "old server", "evaluation", "fit_client", "evaluate_client"],
+    ids=["hook", "order", "loader processes", "evaluation", "fit_client", "evaluate_client"],
 )
 def test_no_draw_repeats_except_those_that_build_the_data(ask_twice, task, params, options, places):
     answers = ask_twice(task, params, **options) + ask_twice(task, params, **options)

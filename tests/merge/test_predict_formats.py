@@ -81,12 +81,10 @@ def test_formulas_are_escaped_and_counted_but_numbers_and_spaces_are_kept(traine
     assert pq.read_table(outcome.folder / "results/predictions.parquet")["=note"].to_pylist() == formulas + others
 
 
-@pytest.mark.parametrize(
-    ("header", "leading_spaces", "expected"), [("a,b,c", True, "  z "), ("a, b, c", True, "z "), ("a,b,c", False, "z ")]
-)
-def test_leading_spaces_are_kept_unless_they_belong_to_the_separator(tmp_path, header, leading_spaces, expected):
+@pytest.mark.parametrize(("header", "expected"), [("a,b,c", "  z "), ("a, b, c", "z ")])
+def test_leading_spaces_are_kept_unless_they_belong_to_the_separator(tmp_path, header, expected):
     (tmp_path / "new.csv").write_text(f'{header}\n\nx, "y,""\r\n",  z \n')
-    table = read_delimited(tmp_path / "new.csv", Verbatim("abc", leading_spaces)).table
+    table = read_delimited(tmp_path / "new.csv", Verbatim("abc")).table
     assert table.to_pylist() == [{"a": "x", "b": 'y,"\r\n', "c": expected}]
 
 

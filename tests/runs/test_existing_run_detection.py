@@ -87,6 +87,6 @@ def test_a_run_that_is_still_starting_is_left_alone(tmp_path: Path) -> None:
 
 def test_a_federation_with_the_earlier_default_of_together_is_the_same_run(tmp_path: Path) -> None:
     data = {**digits_spec(tmp_path).model_dump(exclude_unset=True), "train": None}
-    stored = Spec.model_validate({**data, "federate": {"workers": 2, "together": 1}, "behavior": 3})
+    stored = Spec.model_validate({**data, "federate": {"workers": 2, "together": 1}})
     folder = interrupted(stored, "again")
     assert find_existing_run(Spec.model_validate({**data, "federate": {"workers": 2}}), "again") == folder

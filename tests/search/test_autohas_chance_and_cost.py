@@ -161,12 +161,6 @@ def test_a_metric_without_targets_raises_no_alarm(tmp_path):
     assert outcome.outcome == "done"
 
 
-@pytest.mark.soak
-def test_a_run_of_behavior_4_has_no_check(tmp_path):
-    _, recorder = run_search(Balanced, SUPERNET, tmp_path, {"behavior": 4})
-    assert not recorder.list_params("chance_level")
-
-
 @pytest.mark.parametrize(
     ("metric", "score", "chance", "retrained", "expected"),
     [

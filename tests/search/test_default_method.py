@@ -5,13 +5,10 @@ from statistics import median
 
 import pytest
 
-from ripieno.orchestrator.records.stored_specs import parse_stored, restore_search_defaults
+from ripieno.orchestrator.records.stored_specs import parse_stored
 from ripieno.orchestrator.runs.from_python.script_call_identity import identify_call
-from ripieno.orchestrator.runs.lifecycle.existing_run_detection import SpecMismatch, find_existing_run
-from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.search.verb_definition import build_searcher
 from ripieno.orchestrator.spec import Spec
-from tests.support.digits_runs import open_inline_pool
 
 TASK = "tests.support.digits_task:Digits"
 SEARCH = {"workers": 1, "space": {"optimizer.lr": {"float": [0.01, 1.0]}}}
@@ -52,21 +49,6 @@ def test_an_optuna_objective_of_an_earlier_release_keeps_optunas_default():
     assert spec.search.method.name == "median"
 
 
-@pytest.mark.slow
-def test_the_unchanged_spec_of_an_earlier_run_resumes_it(tmp_path):
-    top, keys = {"state": str(tmp_path), "tracking": {"enabled": False}}, {"trials": 3, "epochs": 0.1, "confirm": None}
-    old = start(make_spec({**top, "behavior": 6}, **keys), open_pool=open_inline_pool)
-    assert find_existing_run(make_spec(top, **keys), old.run) == old.folder
-    with pytest.raises(SpecMismatch, match=r"search\.method"):
-        find_existing_run(make_spec(top, **keys, method={"asha": {"propose": "tpe"}}), old.run)
-
-
-def test_an_autohas_spec_equals_the_one_that_an_earlier_release_stored():
-    costs = ({"flops": 9, "limit": True, **stored} for stored in ({}, {"min_share": 0.0}, {"min_share": 0.5}))
-    given, stored, other = (restore_search_defaults(make_spec(method={"autohas": {"cost": cost}})) for cost in costs)
-    assert given.model_dump() == stored.model_dump() != other.model_dump()
-
-
 def test_a_scripts_search_keeps_its_identity_across_the_upgrade():
-    keys = [identify_call(make_spec(top)).partition("-")[0] for top in ({"behavior": 6}, {})]
+    keys = [identify_call(make_spec(**named)).partition("-")[0] for named in ({"method": "asha"}, {})]
     assert keys[0] == keys[1]

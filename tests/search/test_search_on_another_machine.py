@@ -7,8 +7,6 @@ from shutil import rmtree
 import pytest
 
 from ripieno.orchestrator.engine.components import make_quorum
-from ripieno.orchestrator.engine.core.messages import EventBatch
-from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.replay.weight_verification import replay
@@ -53,20 +51,12 @@ def test_a_search_of_a_task_resumes_and_replays(tmp_path, monkeypatch, method):
     assert (stopped.outcome, outcome.outcome, replay(outcome.folder).same) == ("interrupted", "done", True)
 
 
-@pytest.mark.parametrize("is_journaled", [True, False])
-def test_every_value_belongs_to_its_configuration_after_a_resume(tmp_path, monkeypatch, is_journaled):
+def test_every_value_belongs_to_its_configuration_after_a_resume(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     section = describe("counted", method={"tpe": {"startup": 3}}, workers=1)
-    spec = Spec.model_validate({"search": section, "tracking": {"enabled": False}, "behavior": 2 + is_journaled})
-    stop, append = StopAfter(8), FileJournal.append
-    with monkeypatch.context() as patch:
-        if not is_journaled:  # as in release 0.1.0
-            patch.setattr(
-                FileJournal,
-                "append",
-                lambda self, r: append(self, r._replace(choices={}) if isinstance(r, EventBatch) else r),
-            )
-        stopped = start(spec, open_pool=open_pool, stop=stop, observers=[stop])
+    spec = Spec.model_validate({"search": section, "tracking": {"enabled": False}})
+    stop = StopAfter(8)
+    stopped = start(spec, open_pool=open_pool, stop=stop, observers=[stop])
     rmtree(stopped.folder / "snapshots")
     with monkeypatch.context() as patch:
         change_samplers(patch)
@@ -74,7 +64,7 @@ def test_every_value_belongs_to_its_configuration_after_a_resume(tmp_path, monke
     _, trials = read_trials(RunFolder(stopped.folder))
     assert [-trial.score for trial in trials] == [compute_loss(trial.config, 1) for trial in trials]
     calls = [entry["trial"] for entry in read_notes(tmp_path)]
-    assert [calls.count(number) for number in range(6)] == [1, 1, 1, *[1 if is_journaled else 2] * 3]
+    assert [calls.count(number) for number in range(6)] == [1] * 6
     assert replay(stopped.folder).same
 
 

@@ -10,6 +10,7 @@ from ripieno.orchestrator.engine.journal.record_serialization import decode, enc
 from ripieno.orchestrator.engine.journal.snapshots import to_json
 from ripieno.orchestrator.engine.worker_pools.latency_models import Latency, ShiftedExponential
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.records.stored_specs import parse_stored
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.spec import Spec
 from tests.support.invariant_checking_core import copy_by_snapshot
@@ -189,7 +190,7 @@ def test_the_mean_over_other_seeds_chooses_among_a_functions_finalists():
 @pytest.mark.parametrize(("behavior", "retraining"), [(5, (0, 0)), (6, (3, 2))])
 def test_the_confirmation_that_a_release_stored_for_a_function_stays_off(behavior, retraining):
     section = {"objective": "a:b", "workers": 1, "space": {"x": {"int": [1, 9]}}, "confirm": {"top": 3, "seeds": 2}}
-    assert Spec.model_validate({"behavior": behavior, "search": section}).search.retraining == retraining
+    assert parse_stored({"behavior": behavior, "search": section}).search.retraining == retraining
 
 
 @pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 20), marks=pytest.mark.soak)], ids=["few", "many"])

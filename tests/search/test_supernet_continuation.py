@@ -132,35 +132,19 @@ def test_one_training_is_enough_to_find_and_train_the_only_good_architecture(aut
 
 
 @pytest.mark.parametrize(
-    ("autohas", "space", "behavior", "continues"),
+    ("autohas", "space", "continues"),
     [
-        ({}, WIDTHS, 7, True),
-        ({"retrain": True}, WIDTHS, 7, False),
-        ({}, WIDTHS, 6, False),
-        ({}, SPACE, 7, False),
-        ({"retrain": False}, SPACE, 7, True),
+        ({}, WIDTHS, True),
+        ({"retrain": True}, WIDTHS, False),
+        ({}, SPACE, False),
+        ({"retrain": False}, SPACE, True),
     ],
 )
-def test_new_searches_over_sizes_continue_by_default(autohas, space, behavior, continues, tmp_path):
-    spec = make_spec(tmp_path, {"trainings": 2, **autohas}, {"behavior": behavior}, space=space, epochs=0.3)
+def test_searches_over_sizes_continue_by_default(autohas, space, continues, tmp_path):
+    spec = make_spec(tmp_path, {"trainings": 2, **autohas}, space=space, epochs=0.3)
     _, recorder = search(spec)
     (trial,) = (one.work for one in recorder.results if one.work.kind == "trial")
     assert bool(trial.inputs) is continues
-
-
-@pytest.mark.parametrize(
-    ("space", "cost", "option"), [(WIDTHS, {"parameters": 120, "limit": True}, {"retrain": True}), (SPACE, None, {})]
-)
-def test_retraining_gives_the_model_of_earlier_releases(space, cost, option, tmp_path):
-    autohas = {"trainings": 2, "cost": cost}
-    keys = {"space": space, "epochs": 0.5, "learning_rate_schedule": {"name": "CosineAnnealingLR", "T_max": "100%"}}
-    new = make_spec(tmp_path, {**autohas, **option}, **keys)
-    old = make_spec(tmp_path, autohas, {"behavior": 6}, **keys)
-    (first, new_work), (second, old_work) = search(new), search(old)
-    assert new_work.list_params("gradient") == old_work.list_params("gradient")
-    torch.testing.assert_close(
-        *(load_file(one.folder / "model.safetensors") for one in (first, second)), rtol=0, atol=0
-    )
 
 
 def test_a_reused_architecture_starts_from_its_initial_buffers():

@@ -128,9 +128,8 @@ def test_the_search_finds_the_only_good_architecture_within_its_budget(autohas, 
     assert recorder.count_steps() == pytest.approx(budget, rel=0.03)
 
 
-@pytest.mark.parametrize(("behavior", "saves"), [(3, False), (4, True)])
-def test_a_drain_notice_snapshots_the_replicas(behavior, saves, tmp_path):
-    top = {"times": {"snapshot_s": 1e6}, "resources": {"per_worker": {"gpu": 1}}, "behavior": behavior}
+def test_a_drain_notice_snapshots_the_replicas(tmp_path):
+    top = {"times": {"snapshot_s": 1e6}, "resources": {"per_worker": {"gpu": 1}}}
     spec = make_spec(tmp_path, {"trainings": 2}, top)
     core = build_core(spec, ready=True)
     pool = InlinePool(2, LocalTask(spec).execute(MemoryValues()))
@@ -139,12 +138,12 @@ def test_a_drain_notice_snapshots_the_replicas(behavior, saves, tmp_path):
     while training.step < 5:
         batch, _ = next(events)
     pool.submit(core.handle(EventBatch(batch.now_s, (), drain=True)).submit)
-    assert core.strategy.is_saving_worker_state is saves
+    assert core.strategy.is_saving_worker_state
     while training.step < 10:
         next(events)
     assert not core.strategy.is_saving_worker_state
-    assert ("shard.1" in training.exchange.snapshot.inputs) is saves
-    assert (len(training.exchange.log) <= 5) is saves
+    assert "shard.1" in training.exchange.snapshot.inputs
+    assert len(training.exchange.log) <= 5
 
 
 def measure_gpu_s(state, budget, slowdown=1, top=None, **keys):
@@ -185,10 +184,6 @@ def test_the_smaller_of_two_budgets_applies(tmp_path):
     assert measure_gpu_s(tmp_path, 200, budget_steps=200) == pytest.approx(100, rel=0.03)
 
 
-def test_a_run_of_behavior_2_times_only_its_first_gradients(tmp_path):
-    assert measure_gpu_s(tmp_path, 100, slowdown=2, top={"behavior": 2}) == pytest.approx(170, rel=0.03)
-
-
 @pytest.mark.parametrize("budget", [100, 103])
 def test_progress_ends_at_its_total_and_counts_the_rounds_of_the_shared_training(budget, tmp_path):
     outcome, recorder = search(make_spec(tmp_path, {}, budget_steps=budget, epochs=0.2))
@@ -226,18 +221,17 @@ def test_ranks_ignore_the_size_of_differences_and_share_ties():
 
 
 @pytest.mark.parametrize(
-    ("autohas", "space", "behavior", "expected"),
+    ("autohas", "space", "expected"),
     [
-        ({}, SPACE, 2, True),
-        ({"cost": {"parameters": 9}}, SPACE, 2, True),
-        ({}, SPACE, 1, False),
-        ({"updates": 5}, SPACE, 2, False),
-        ({}, {**SPACE, "batch_size": {"choice": [8, 16]}}, 2, False),
-        ({}, {"optimizer.lr": {"log": [0.01, 0.1]}}, 2, False),
+        ({}, SPACE, True),
+        ({"cost": {"parameters": 9}}, SPACE, True),
+        ({"updates": 5}, SPACE, False),
+        ({}, {**SPACE, "batch_size": {"choice": [8, 16]}}, False),
+        ({}, {"optimizer.lr": {"log": [0.01, 0.1]}}, False),
     ],
 )
-def test_a_supernet_is_the_default_of_new_searches_that_it_fits(autohas, space, behavior, expected, tmp_path):
-    spec = make_spec(tmp_path, autohas, {"behavior": behavior}, space=space)
+def test_a_supernet_is_the_default_of_searches_that_it_fits(autohas, space, expected, tmp_path):
+    spec = make_spec(tmp_path, autohas, space=space)
     for one in (spec, Spec.model_validate_json(spec.model_dump_json())):
         assert isinstance(SEARCH.strategy(one), supernet_search.SupernetSearch) == expected
 

@@ -87,13 +87,6 @@ def settings_of(method: Any, **search: Any) -> Any:
     return strategy.settings
 
 
-@pytest.mark.parametrize(("behavior", "expected"), [(2, False), (3, True)])
-def test_only_new_runs_keep_the_warm_up_of_young_weights(behavior, expected):
-    search = {**GOOD["search"], "method": {"autohas": {"weights": "young", "warm_up": 2}}}
-    spec = Spec.model_validate({**GOOD, "search": search, "behavior": behavior})
-    assert get_verb(spec).strategy(spec).settings.keeps_warm_up == expected
-
-
 def test_a_hyperparameter_search_defaults_to_fresh_weights() -> None:
     settings = settings_of("autohas")
     assert (settings.weights, settings.warm_up, settings.candidates, settings.steps) == ("fresh", 0, 4, 20)

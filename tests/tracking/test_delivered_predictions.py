@@ -11,6 +11,7 @@ import pytest
 import torch
 from mlflow import MlflowException
 from mlflow.entities import LoggedModel
+from msgspec.structs import replace
 from torch import nn
 from torch.nn.functional import cross_entropy, l1_loss, mse_loss, poisson_nll_loss, softplus
 from torch.utils.data import Subset
@@ -22,12 +23,12 @@ from ripieno.orchestrator.federate.sites.site_task import require_server_interfa
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.replay.model_export import NotExported, export
-from ripieno.orchestrator.runs.replay.weight_verification import replay
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.tracking.pytorch_flavor import export_traced
 from ripieno.trainers import Context
 from ripieno.trainers.standalone_predictor import restore_targets
 from ripieno.trainers.tasks.example_model_inputs import Call
+from ripieno.trainers.training import task_interface
 from ripieno.trainers.training.task_interface import describe_interface, describe_targets
 from tests.support.digits_runs import open_inline_pool
 from tests.support.digits_task import Digits
@@ -261,17 +262,6 @@ def test_the_trainings_inverse_outlasts_a_change_and_other_units_do_not_mix(chan
         require_server_interface(Context(site, 0))
 
 
-def test_an_earlier_model_gets_the_inverse_and_an_earlier_prediction_replays():
-    trained = run(PRICES, train=SHORT, behavior=7)
-    np.testing.assert_allclose(
-        predict(PRICES, trained, files="new.csv").prediction, (2 * compute_bare(trained) + 12).exp(), rtol=1e-4
-    )
-    earlier = run(PRICES, predict={"workers": 1, "start": f"run:{trained.run}", "files": "new.csv"}, behavior=7)
-    found = pd.read_parquet(earlier.folder / "results/predictions.parquet").prediction
-    np.testing.assert_allclose(found, compute_bare(trained), atol=1e-5)
-    assert replay(earlier.folder).same
-
-
 def test_a_tasks_own_predict_is_not_converted_twice(monkeypatch):
     def undo(self, model, batch):
         return {"prediction": (2 * ripieno.Task.predict(self, model, batch)["prediction"] + 12).exp()}
@@ -419,3 +409,19 @@ def test_a_logged_model_needs_no_labels():
     trained, images = run(f"{__name__}:Labeled", train=SHORT), torch.rand(3, 64)
     logged = mlflow.pytorch.load_model(str(write_logged(trained)))
     torch.testing.assert_close(logged(x=images), ripieno.load(trained.run)(images))
+
+
+def test_a_model_that_does_not_describe_its_targets_gets_the_inverse(monkeypatch):
+    """Models up to release 0.6.0 do not."""
+    describe = task_interface.ModelDescription
+
+    def describe_earlier(interface, **parts):
+        earlier = replace(interface, describes_targets=False, target_inverse=[], target_probe=[])
+        return describe(interface=earlier, **parts)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(task_interface, "ModelDescription", describe_earlier)
+        trained = run(PRICES, train=SHORT)
+    np.testing.assert_allclose(
+        predict(PRICES, trained, files="new.csv").prediction, (2 * compute_bare(trained) + 12).exp(), rtol=1e-4
+    )

@@ -218,10 +218,3 @@ def test_a_checkpoint_that_is_lost_with_its_worker_is_replaced_by_a_later_one(tm
     outcome, _ = train(tmp_path, {"worker-0": ("_export", "SIGKILL")}, times, checkpoints=checkpoints, **FIXED)
     assert [file.stem for file in outcome.folder.glob("checkpoints/*")] == ["step-00000013"]
     assert "12" in dict(outcome.rows)["warning"]
-
-
-def test_a_run_of_the_last_release_keeps_its_protocol(tmp_path):
-    spec, watcher = make_spec(tmp_path, model=WIDE).model_copy(update={"behavior": 2}), Watcher()
-    require_replay(start(spec, open_pool=Workers().open_pool, observers=[watcher]))
-    assert watcher.answers("step")
-    assert not watcher.answers("lease")

@@ -15,6 +15,7 @@ from ripieno.orchestrator.engine.worker_pools.latency_models import (
     hash_to_uniform,
 )
 from ripieno.orchestrator.runs.simulation.virtual_lease import VirtualLease
+from ripieno.orchestrator.train.strategy.step_driver import StepDriver
 from tests.support.symbolic_training import BLOCKS_PER_EPOCH, SymbolicArithmetic
 from tests.support.virtual_all_reduce import QUICK, Simulation, make_spec
 
@@ -35,10 +36,9 @@ def move_straggler(workers, period_s, seed=0):
     return changes
 
 
-def train(workers, changes, *, seed=0, steps=120, behavior=None, quorum="dynamic", **options):
+def train(workers, changes, *, seed=0, steps=120, quorum="dynamic", **options):
     epochs = -(-steps * options.get("gradients_per_round", workers) // BLOCKS_PER_EPOCH)
     spec = make_spec(1e6, workers=workers, epochs=epochs, batch_size=99, quorum=quorum, **options)
-    spec = spec.model_copy(update={"behavior": behavior or spec.behavior})
     by_kind = dict.fromkeys((*QUICK, "reduce"), Constant(0.005))
     latency = Latency(LogNormal(0.07, GRADIENT_S), changes=changes, by_kind=by_kind)
     world = Simulation(spec, seed, latency=latency, leases={}, arithmetic=SymbolicArithmetic)
@@ -88,11 +88,6 @@ def test_the_default_keeps_up_with_the_best_fixed_quorum(workers, period_s):
     assert measure("full") < 0.7 * best
 
 
-def test_a_run_of_behavior_6_still_waits_for_a_straggler_that_moves():
-    changes = move_straggler(2, 2.0)
-    assert measure_rate(train(2, changes, behavior=6)) < 0.7 * measure_rate(train(2, changes))
-
-
 @pytest.mark.parametrize("workers", [2, 8])
 def test_a_straggler_is_skipped_within_a_few_steps_and_counted_again_after_it(workers):
     steps = list_steps(train(workers, [make_slow(1, at_s=6.0), make_slow(1, at_s=14.0, factor=1.0)]))
@@ -117,9 +112,8 @@ def test_balanced_steps_use_the_speed_of_a_straggler_that_moves(workers, gradien
     options = {"balance": True, "gradients_per_round": gradients, "steps": 60}
     changes = move_straggler(workers, period_s)
     ours = train(workers, changes, **options)
-    before = train(workers, changes, behavior=6, **options)
     limit = (workers - 1 + 1 / SLOWDOWN) / GRADIENT_S
-    assert measure_rate(ours) >= share * limit > measure_rate(before)
+    assert measure_rate(ours) >= share * limit
     assert ours.weights == train(workers, [], quorum="full", **options).weights
 
 
@@ -140,4 +134,5 @@ def test_long_batches_of_unknown_cost_are_rarely_taken_over(monkeypatch, workers
     options = {"balance": True, "gradients_per_round": 4 * workers, "steps": 250}
     vary_batches(monkeypatch, costs, seed=20)
     ours = train(workers, [], **options)
-    assert measure_time_s(ours) <= 1.03 * measure_time_s(train(workers, [], behavior=6, **options))
+    monkeypatch.setattr(StepDriver, "watch_parts", lambda self, rule, read_parts: rule)
+    assert measure_time_s(ours) <= 1.03 * measure_time_s(train(workers, [], **options))

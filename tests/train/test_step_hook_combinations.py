@@ -172,7 +172,7 @@ def test_clients_receive_only_the_state_of_the_rule(tmp_path, monkeypatch):
     monkeypatch.setattr(Scaffold, "correct_gradient", record)
     server = {"name": "sgd", "lr": 1.0, "momentum": 0.5}
     federate = {**FEDERATE, "aggregation": "scaffold", "server_optimizer": server}
-    outcome, _, rows = run(tmp_path, DIGITS, federate=federate, watch=True, behavior=2)
+    outcome, _, rows = run(tmp_path, DIGITS, federate=federate, watch=True)
     assert received == {"parameters"}
     assert rows.get("watch/change_norm/0.weight")[-1] > rows.get("watch/update_norm/0.weight")[-1]
-    assert outcome.weights_sha256 == run(tmp_path, DIGITS, federate=federate, behavior=1)[0].weights_sha256
+    assert outcome.weights_sha256 == run(tmp_path, DIGITS, federate=federate)[0].weights_sha256

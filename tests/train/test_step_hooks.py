@@ -387,13 +387,9 @@ class Older(Task, Helpers):
         raise AssertionError
 
 
-def test_a_mere_namesake_is_refused_unless_its_run_is_stored(tmp_path):
+def test_a_mere_namesake_is_refused(tmp_path):
     with pytest.raises(SpecInvalid, match=r"Older\.initialise\(\)"):
         check(make_spec(tmp_path, f"{__name__}:Older", train=TRAIN))
-    expected = run(tmp_path, DIGITS, train=TRAIN, behavior=7)[0].weights_sha256
-    assert run(tmp_path, f"{__name__}:Older", train=TRAIN, behavior=7)[0].weights_sha256 == expected
-    older = run(tmp_path, f"{__name__}:Counting", train=TRAIN, behavior=1)[0].weights_sha256
-    assert older == run(tmp_path, DIGITS, train=TRAIN, behavior=1)[0].weights_sha256
 
 
 @pytest.mark.standin(cpu_rng=True)

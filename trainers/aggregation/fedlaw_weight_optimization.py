@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from ripieno.trainers.aggregation.aggregation_rule_interface import Cohort, ProxyData
+from ripieno.trainers.aggregation.aggregation_rule_interface import Cohort
 from ripieno.trainers.aggregation.model_averaging import add_mean_buffers
 from ripieno.trainers.optimizing.merge_coefficient_learning import CoefficientSettings, learn_coefficients
 from ripieno.trainers.tensors.deterministic_sums import weighted_mean, weighted_sum
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from ripieno.trainers.aggregation.fedlaw import FedLaw, Learn
 
 
-def learn_mixture(rule: FedLaw, cohort: Cohort, proxy: ProxyData, mean: Tensors, learn: Learn) -> Mixture:
+def learn_mixture(rule: FedLaw, cohort: Cohort, proxy: Proxy, mean: Tensors, learn: Learn) -> Mixture:
     """Learn γ and λ on the proxy set, using the buffers of the clients' `mean`."""
     models = [update.weights[PARAMETERS] for update in cohort.updates]
     samples = [update.weight for update in cohort.updates]
@@ -111,7 +111,7 @@ class Mixture:
 class ProxyObjective:
     """The objective: the proxy loss of flat parameters, with fixed buffers."""
 
-    proxy: ProxyData
+    proxy: Proxy
     buffers: Tensors
 
     def loss_and_gradient(self, weights: Tensor, batch: Any) -> tuple[float, Tensor]:
@@ -119,4 +119,4 @@ class ProxyObjective:
 
     def score(self, weights: Tensor) -> float:
         model = {PARAMETERS: weights, **self.buffers}
-        return self.proxy.compute_loss(model) if isinstance(self.proxy, Proxy) else self.proxy.judge(model).loss
+        return self.proxy.compute_loss(model)

@@ -6,8 +6,8 @@ The tests with `NearTarget` cover the guards of stored runs. See test_fedlaw_gua
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
-from itertools import chain, repeat
+from dataclasses import dataclass
+from itertools import repeat
 from math import nan
 from random import Random
 from typing import Any, get_args
@@ -24,8 +24,8 @@ from ripieno.trainers import Context, Split, Tensors, fingerprint
 from ripieno.trainers.aggregation import AggregationResult, Cohort, Update
 from ripieno.trainers.aggregation.fedavg import average_cohort
 from ripieno.trainers.aggregation.fedlaw import FedLaw, Learn
+from ripieno.trainers.aggregation.fedlaw_model_selection import select_model
 from ripieno.trainers.aggregation.server_fine_tuning import FineTuning
-from ripieno.trainers.model_execution_options import ComputeOptions
 from ripieno.trainers.training.federated_server_data import Proxy, ProxyScore
 from ripieno.trainers.training.local_training_results import TrainingPlan
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
@@ -42,10 +42,9 @@ def normal(seed: int) -> Tensor:
 
 @dataclass
 class NearTarget:
-    """A proxy whose loss is the distance to a target; accuracies are handed out one after another."""
+    """A proxy whose loss is the distance to a target."""
 
     target: Tensor
-    accuracies: Iterator[float] = field(default_factory=lambda: iter([0.5] * 99))
     sign: float = 1.0  # -1 learns away from the target
 
     def loss_and_gradient(self, weights: Tensors, batch: Any) -> tuple[float, Tensor]:
@@ -53,7 +52,10 @@ class NearTarget:
         return offset.square().sum().item(), 2 * self.sign * offset
 
     def judge(self, weights: Tensors) -> ProxyScore:
-        return ProxyScore((weights[PARAMETERS] - self.target).square().sum().item(), next(self.accuracies), 200)
+        return ProxyScore(self.compute_loss(weights), 0.5, 200)
+
+    def compute_loss(self, weights: Tensors) -> float:
+        return (weights[PARAMETERS] - self.target).square().sum().item()
 
     def batches(self, batch_size: int, epochs: int) -> Iterator[Any]:
         return iter(range(2 * epochs))
@@ -69,6 +71,15 @@ def cohort_of(models: list[Tensor], samples: list[float]) -> Cohort:
         for number, (model, count) in enumerate(zip(models, samples, strict=True))
     ]
     return Cohort(weights, updates, population=len(models))
+
+
+def learn_unchecked(cohort: Cohort, proxy: Any, **options: Any) -> AggregationResult:
+    return select_model(FedLaw(guard=False, **options), cohort, proxy)
+
+
+def test_proxy_data_that_cannot_be_held_out_is_refused() -> None:
+    with pytest.raises(TypeError, match="NearTarget"):
+        FedLaw().combine(cohort_of([normal(0)], [1.0]), NearTarget(normal(1)))
 
 
 def loss_of(combined: AggregationResult, proxy: NearTarget) -> float:
@@ -97,7 +108,7 @@ def test_the_result_is_never_worse_on_the_proxy_than_fedavg(
 ) -> None:
     cohort = cohort_of([normal(seed + number) for number in range(len(samples))], samples)
     proxy = NearTarget(normal(seed + 99), sign=sign)
-    combined = FedLaw(learn=which, lr=lr, epochs=5).combine(cohort, proxy)
+    combined = learn_unchecked(cohort, proxy, learn=which, lr=lr, epochs=5)
     before = proxy.judge(average_cohort(cohort)).loss
     assert combined.metrics["proxy_loss_before"] == before
     assert combined.metrics["proxy_loss_after"] == loss_of(combined, proxy) <= before
@@ -113,57 +124,18 @@ def test_the_result_is_never_worse_on_the_proxy_than_fedavg(
 
 def test_unsuccessful_learning_falls_back_to_fedavg() -> None:
     cohort = cohort_of([normal(number) for number in range(3)], [1.0, 2.0, 3.0])
-    combined = FedLaw().combine(cohort, NearTarget(normal(9), sign=-1.0))
+    combined = learn_unchecked(cohort, NearTarget(normal(9), sign=-1.0))
     assert fingerprint(combined.weights) == fingerprint(average_cohort(cohort))
     assert combined.metrics["gamma"] == 1.0
-
-
-def test_after_an_accuracy_drop_only_the_client_weights_are_kept() -> None:
-    target = normal(5)
-    models = [target + 0.1 * normal(1), target + normal(2)]
-    cohort = cohort_of(models, [1.0, 1.0])
-    # In order: the mean, two while learning, the result, the previous weights, two while learning λ only, its result.
-    falling = iter([0.5, 0.5, 0.5, 0.2, 0.4, 0.5, 0.5, 0.3])
-    guarded = FedLaw().combine(cohort, NearTarget(target, falling))
-    free = FedLaw().combine(cohort, NearTarget(target))
-    shares_only = FedLaw(learn="lambda").combine(cohort, NearTarget(target))
-    assert free.metrics["gamma"] != 1.0
-    assert free.metrics["guarded"] == 0
-    assert guarded.metrics["gamma"] == 1.0
-    assert guarded.metrics["guarded"] == 1
-    assert guarded.metrics["lambda.0"] == shares_only.metrics["lambda.0"] > 0.5
-    assert fingerprint(guarded.weights) == fingerprint(shares_only.weights)
-
-
-@pytest.mark.parametrize(("accuracy", "guarded"), [(0.75, 0), (0.74, 1)])
-def test_the_guard_ignores_an_insignificant_drop(accuracy: float, guarded: int) -> None:
-    """160 of 200 samples were correct before; two standard errors of that are 11."""
-    cohort = cohort_of([normal(5) + 0.1 * normal(1), normal(5) + normal(2)], [1.0, 1.0])
-    accuracies = chain([0.5, 0.5, 0.5, accuracy, 0.8], repeat(0.5))
-    assert FedLaw().combine(cohort, NearTarget(normal(5), accuracies)).metrics["guarded"] == guarded
 
 
 def test_an_accuracy_in_per_cent_is_compared_too() -> None:
     assert ProxyScore(0.5, 79.0, 200).is_below(ProxyScore(0.5, 80.0, 200))
 
 
-def test_any_accuracy_drop_triggers_the_guard_if_the_weights_were_shrunk() -> None:
-    accuracies = chain([0.5, 0.5, 0.5, 0.795, 0.8], repeat(0.5))
-    combined = FedLaw().combine(cohort_of([normal(5)], [1.0]), NearTarget(0.7 * normal(5), accuracies))
-    assert combined.metrics["guarded"] == 1
-
-
-def test_the_guard_can_be_disabled() -> None:
-    cohort = cohort_of([normal(5) + 0.1 * normal(1), normal(5) + normal(2)], [1.0, 1.0])
-    falling = iter([0.5, 0.5, 0.5, 0.2, 0.4])
-    faithful = FedLaw(guard=False).combine(cohort, NearTarget(normal(5), falling))
-    assert fingerprint(faithful.weights) == fingerprint(FedLaw().combine(cohort, NearTarget(normal(5))).weights)
-    assert faithful.metrics["guarded"] == 0
-
-
 @pytest.mark.parametrize(("limit", "clamped"), [(0.01, 1.0), (0.7, 0.0)])
 def test_a_clamped_scale_is_reported(limit: float, clamped: float) -> None:
-    combined = FedLaw(learn="gamma", limit=limit).combine(cohort_of([normal(0)], [1.0]), NearTarget(1.25 * normal(0)))
+    combined = learn_unchecked(cohort_of([normal(0)], [1.0]), NearTarget(1.25 * normal(0)), learn="gamma", limit=limit)
     assert combined.metrics["clamped"] == clamped
 
 
@@ -187,7 +159,7 @@ def test_a_few_non_iid_clients_per_round_do_not_stall_training() -> None:
 def test_gamma_converges_to_the_loss_minimum() -> None:
     model = normal(0)
     for scale in (0.8, 1.25):
-        combined = FedLaw(epochs=200, learn="gamma").combine(cohort_of([model], [5.0]), NearTarget(scale * model))
+        combined = learn_unchecked(cohort_of([model], [5.0]), NearTarget(scale * model), epochs=200, learn="gamma")
         assert combined.metrics["gamma"] == pytest.approx(scale, rel=1e-3)
 
 
@@ -319,11 +291,10 @@ def test_a_model_with_fewer_than_ten_proxy_errors_is_not_scaled_up(accuracy, gua
     assert metrics["guarded"] != scales
 
 
-def train_skewed_clients(rule, proxy_samples, rounds, behavior=3):
+def train_skewed_clients(rule, proxy_samples, rounds):
     """Return the test loss."""
     federation = Federation(rule, clients=20, epochs=2, batch_size=16, alpha=0.1, proxy_samples=proxy_samples)
-    task, random = federation.context.task, Random(0)
-    task._compute = ComputeOptions(behavior=behavior)
+    random = Random(0)
     for _ in range(rounds):
         federation.round(sorted(random.sample(range(20), 5)))
     params = {"split": "test", "start": 0, "count": federation.context.samples(Split.TEST)}
@@ -336,4 +307,3 @@ def test_fitting_the_proxy_set_does_not_raise_the_test_loss_above_fedavgs(size):
     proxy_samples, rounds = size
     fedavg = train_skewed_clients(FEDAVG, proxy_samples, rounds)
     assert train_skewed_clients(FEDLAW, proxy_samples, rounds) < fedavg
-    assert train_skewed_clients(FEDLAW, proxy_samples, rounds, behavior=2) > fedavg  # stored runs replay unchanged

@@ -11,12 +11,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from ripieno._shared.behaviors import BEHAVIOR
 from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import Context, Split, Task, Tensors, fingerprint
 from ripieno.trainers.aggregation import Cohort, Update, make_rule
 from ripieno.trainers.aggregation.proxy_distribution_shift import is_shifted
-from ripieno.trainers.model_execution_options import ComputeOptions
 from ripieno.trainers.training.federated_server_data import Proxy
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
@@ -51,9 +49,8 @@ class Gaussians(Task):
         return {self.metric: (model(batch[0]).argmax(1) == batch[1]).float().mean().item()}
 
 
-def train(rule: Any, task: Task, rounds: int, behavior: int = BEHAVIOR, **options: Any) -> Federation:
+def train(rule: Any, task: Task, rounds: int, **options: Any) -> Federation:
     federation = Federation(rule, clients=20, batch_size=16, task=task, model={}, **options)
-    object.__setattr__(task, "_compute", ComputeOptions(behavior=behavior))
     random = Random(0)
     for _ in range(rounds):
         federation.round(sorted(random.sample(range(20), 3)))
@@ -85,22 +82,21 @@ def test_the_name_of_a_metric_changes_no_bit() -> None:
     [({"metric": "acc"}, 20, 20), ({"classes": 4, "features": 30, "distance": 1.5}, 200, 50)],
     ids=["separable", "overlapping"],
 )
-def test_the_loss_stays_near_fedavgs_where_stored_runs_overfit(task: Any, samples: int, rounds: int) -> None:
-    fedavg, fedlaw, stored = (
-        compute_test_loss(train(rule, Gaussians(**task), rounds, behavior, proxy_samples=samples, alpha=0.3))
-        for rule, behavior in ((FEDAVG, BEHAVIOR), (FEDLAW, BEHAVIOR), (FEDLAW, 3))
+def test_the_loss_stays_near_fedavgs_where_the_proxy_set_invites_overfitting(
+    task: Any, samples: int, rounds: int
+) -> None:
+    fedavg, fedlaw = (
+        compute_test_loss(train(rule, Gaussians(**task), rounds, proxy_samples=samples, alpha=0.3))
+        for rule in (FEDAVG, FEDLAW)
     )
-    assert fedlaw < 1.03 * fedavg < stored
+    assert fedlaw < 1.03 * fedavg
 
 
 @pytest.mark.parametrize("options", [{}, {"learn": "lambda", "fine_tune": True}])
 @pytest.mark.slow
-def test_the_published_method_keeps_its_bits(options: dict[str, Any]) -> None:
+def test_without_the_guard_the_learned_weights_are_kept(options: dict[str, Any]) -> None:
     rule = {**FEDLAW, "guard": False, **options}
-    new, stored = (train(rule, Gaussians(), 2, behavior, proxy_samples=10) for behavior in (BEHAVIOR, 3))
-    assert fingerprint(new.weights) == fingerprint(stored.weights)
-    assert new.metrics.items() > stored.metrics.items()
-    assert new.metrics["fedlaw_kept"] == 1
+    assert train(rule, Gaussians(), 2, proxy_samples=10).metrics["fedlaw_kept"] == 1
 
 
 @pytest.mark.parametrize("samples", [1, 10, 19])

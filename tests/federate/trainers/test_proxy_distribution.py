@@ -12,7 +12,6 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from ripieno.orchestrator.federate.preflight_checks import check_federate
-from ripieno.orchestrator.federate.verb_definition import _encode_proxy
 from ripieno.orchestrator.spec import Spec
 from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import Context, Split, Task, Tensors, fingerprint
@@ -100,9 +99,3 @@ def test_missing_classes_are_named(caplog: pytest.LogCaptureFixture) -> None:
     spec = Spec.model_validate({"task": "a:B", "federate": {"workers": 1, "clients": 2}})
     list(check_federate(spec, Context(Prior((50, 0, 50, 0)), 0)))
     assert "classes: 1, 3." in caplog.text
-
-
-def test_stored_runs_keep_their_parameters() -> None:
-    spec = Spec.model_validate({"task": "a:B", "behavior": 2, "federate": {"workers": 1, "clients": 2}})
-    assert spec.federate is not None
-    assert _encode_proxy(spec, spec.federate) == {"samples": 200, "split": "validation"}

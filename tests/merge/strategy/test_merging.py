@@ -341,17 +341,16 @@ def test_halving_rungs_have_enough_samples_and_finalists(trials: int, samples: i
     seed=st.integers(0, 2**32),
     workers=st.integers(1, 9),
 )
-def test_equal_weights_are_reported_without_changing_the_result(recipes: list[str], seed: int, workers: int) -> None:
-    without = MergeDriver(strategy(*recipes)).to_end().rows[-1].metrics
+def test_equal_weights_are_reported(recipes: list[str], seed: int, workers: int) -> None:
     uniform = MergeDriver(strategy("uniform")).to_end().rows[-1].metrics
-    metrics = MergeDriver(strategy(*recipes, with_equal_weights=True), seed, workers).to_end().rows[-1].metrics
-    assert without.items() <= metrics.items()
+    metrics = MergeDriver(strategy(*recipes), seed, workers).to_end().rows[-1].metrics
     for name in ("validation_loss", "test_loss"):
         assert metrics[f"equal_weights_{name}"] == pytest.approx(uniform[name])
 
 
 @given(kind=st.sampled_from(["merge", "evaluate"]), seed=st.integers(0, 2**32), workers=st.integers(1, 9))
 def test_failing_equal_weights_are_left_out(kind: str, seed: int, workers: int) -> None:
-    play = MergeDriver(strategy("atlas", with_equal_weights=True), seed, workers)
+    play = MergeDriver(strategy("atlas"), seed, workers)
     play.fail = lambda work: work.kind == kind and "optional" in work.params
-    assert play.to_end().rows[-1] == MergeDriver(strategy("atlas")).to_end().rows[-1]
+    whole = MergeDriver(strategy("atlas")).to_end().rows[-1].metrics
+    assert play.to_end().rows[-1].metrics == {name: whole[name] for name in whole if "equal_weights" not in name}

@@ -60,20 +60,17 @@ def test_an_inactive_parameter_acts_like_null_in_a_sql_check(text: str, b: int) 
     assert satisfies(text, {"b": b}) == (result != 0)
 
 
-@pytest.mark.parametrize(("behavior", "violated"), [(1, True), (2, False)])
-def test_or_with_an_inactive_parameter_is_enforced_in_new_runs(behavior: int, violated: bool) -> None:
+def test_or_with_an_inactive_parameter_is_enforced() -> None:
     space = {
         "optimizer.name": {"choice": {"sgd": {"optimizer.momentum": {"float": [0, 0.9]}}, "adam": {}}},
         "optimizer.lr": {"log": [0.001, 1]},
     }
     constraint = "optimizer.lr < 0.01 or (optimizer.name == 'sgd' and optimizer.momentum < 0.5)"
     search = {"workers": 1, "method": "random", "trials": 40, "space": space, "constraints": [constraint]}
-    searcher = SEARCHERS["random"](
-        build_scope(Spec.model_validate({"task": "a:B", "search": search, "behavior": behavior}))
-    )
+    searcher = SEARCHERS["random"](build_scope(Spec.model_validate({"task": "a:B", "search": search})))
     configs: list[Any] = [segment.config for segment in iter(searcher.next, None)]
     rates = [config["optimizer.lr"] for config in configs if config["optimizer.name"] == "adam"]
-    assert (max(rates) >= 0.01) == violated
+    assert max(rates) < 0.01
 
 
 @pytest.mark.parametrize(

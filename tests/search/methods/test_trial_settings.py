@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from random import Random
 
 import pytest
@@ -62,8 +61,6 @@ def test_another_optimizer_keeps_the_parameter_groups_without_options_that_it_ma
     }
     searched = shared.build_params({"optimizer.name": "adam", "optimizer.eps": 0.5})["optimizer"]
     assert searched == {**shared.optimizer, "name": "adam", "eps": 0.5}
-    released = replace(shared, keep_groups=False)
-    assert released.build_params({"optimizer.name": "sgd"})["optimizer"] == {"name": "sgd", "lr": 0.1}
 
 
 @given(seeds=st.tuples(st.integers(0, 1000), st.integers(0, 1000)))

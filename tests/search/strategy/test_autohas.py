@@ -131,12 +131,11 @@ def test_young_weights_are_reinitialized_and_trained_between_updates() -> None:
     assert len({work.inputs["shared"] for work in played.of("candidate")}) == 12
 
 
-@pytest.mark.parametrize(("keeps", "initialized"), [(True, [1, 6, 9, 12]), (False, [1, 2, 3, 6, 9, 12])])
-def test_warmed_up_young_weights_last_until_the_first_reset(keeps: bool, initialized: list[int]) -> None:
-    played = play(Autohas(replace(strategy("young", late=True).settings, warm_up=2, keeps_warm_up=keeps)))
-    assert [work.round for work in played.of("share") if not work.inputs] == initialized
+def test_warmed_up_young_weights_last_until_the_first_reset() -> None:
+    played = play(Autohas(replace(strategy("young", late=True).settings, warm_up=2)))
+    assert [work.round for work in played.of("share") if not work.inputs] == [1, 6, 9, 12]
     (warmed_up,) = (told.result.outputs for told in played.told if told.work.round == 2)
-    assert (played.of("candidate")[0].inputs == warmed_up) == keeps
+    assert played.of("candidate")[0].inputs == warmed_up
 
 
 def test_kept_weights_are_initialized_once_and_warmed_up_before_the_first_update() -> None:

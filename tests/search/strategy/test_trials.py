@@ -408,7 +408,7 @@ def test_the_winners_own_trial_is_delivered_if_retraining_is_clearly_worse(loss:
     def metrics(work: Work) -> Mapping[str, float]:
         return {"validation_score": by_rate(work)["validation_score"] - loss * (int(str(work.params["number"])) >= 9)}
 
-    trials = Run(settings=replace(SETTINGS, delivers_better_trial=True), metrics=metrics).go().trials
+    trials = Run(metrics=metrics).go().trials
     retrained = trials.confirmation.ranking()[0]
     assert (trials.chosen.config, trials.chosen.score) == (retrained.config, retrained.score)
     assert trials.chosen.weights == (retrained.weights if is_retrained else trials.table.best(1)[0].weights)

@@ -118,12 +118,11 @@ def test_a_search_of_the_number_of_groups_needs_no_more_weights_than_its_layers(
         assert supernet.bind()(torch.ones(16, 5)).requires_grad
 
 
-@pytest.mark.parametrize(("behavior", "rows"), [(4, [0, 1, 4, 5, 8, 9]), (3, [0, 1, 2, 3, 4, 5])])
-def test_a_gradient_reaches_the_rows_of_the_runs_behavior(behavior, rows):
-    supernet = Supernet(lambda arguments: nn.GRU(3, arguments["width"]), [{"width": 4}], behavior)
+def test_a_gradient_reaches_the_first_rows_of_each_gate():
+    supernet = Supernet(lambda arguments: nn.GRU(3, arguments["width"]), [{"width": 4}])
     supernet.select({"width": 2})
     supernet.bind()(torch.ones(4, 3))[0].sum().backward()
-    assert supernet.get_parameter("bias_ih_l0").grad.nonzero().flatten().tolist() == rows
+    assert supernet.get_parameter("bias_ih_l0").grad.nonzero().flatten().tolist() == [0, 1, 4, 5, 8, 9]
 
 
 @pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::DeprecationWarning")

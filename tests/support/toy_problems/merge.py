@@ -78,9 +78,7 @@ KINDS: Kinds = {
 SEARCHED = MethodChoice("task_arithmetic", {"alpha": {"float": [0.0, 1.0]}})
 
 
-def strategy(
-    *recipes: str, count: int = 5, start_epochs: float = 1.0, with_equal_weights: bool = False
-) -> MergeStrategy:
+def strategy(*recipes: str, count: int = 5, start_epochs: float = 1.0) -> MergeStrategy:
     """Return a merge of parents trained in the run, chosen by loss.
 
     Task arithmetic uses a grid of three, or a range if `searched`.
@@ -91,15 +89,11 @@ def strategy(
     if "task_arithmetic" in recipes:
         wanted.extend(MethodChoice("task_arithmetic", {"alpha": alpha}) for alpha in (0.0, 0.5, 1.0))
     parents = Parents(count, start_epochs, 1.0, {"batch_size": 10})
-    return MergeStrategy(
-        MergeSettings(
-            wanted, parents=parents, metric="loss", mode="min", trials=10, with_equal_weights=with_equal_weights
-        )
-    )
+    return MergeStrategy(MergeSettings(wanted, parents=parents, metric="loss", mode="min", trials=10))
 
 
 CASES: Mapping[str, Case] = {
-    name: Case(partial(strategy, *recipes, count=9, with_equal_weights=True), partial(make_quorum, "full"), KINDS)
+    name: Case(partial(strategy, *recipes, count=9), partial(make_quorum, "full"), KINDS)
     for name, recipes in {
         "greedy merge": ("greedy_soup",),
         "merge of all kinds": (

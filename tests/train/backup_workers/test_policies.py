@@ -151,12 +151,11 @@ def test_all_registered_names_exist() -> None:
     assert {quorum_class.__module__.rpartition(".")[0] for quorum_class in QUORUMS.values()} == {quorum.__name__}
 
 
-@pytest.mark.parametrize(("forgets", "limit_s"), [(True, 2), (False, 3600)])
-def test_a_first_step_that_compiles_does_not_set_the_stall_limit(forgets: bool, limit_s: float) -> None:
+def test_a_first_step_that_compiles_does_not_set_the_stall_limit() -> None:
     trips = [RoundTrip(60.0 + step, 1.0 if step else 60.0, True) for step in range(10)]
-    shown = evidence(2, round_trips={"w0": trips, "w1": trips}, forgets_first_step=forgets)
-    assert find_causes(shown).deadline_s == limit_s
+    shown = evidence(2, round_trips={"w0": trips, "w1": trips})
+    assert find_causes(shown).deadline_s == 2
     decision = FixedBatchDeadline().decide(shown)
     for trip in trips:
         decision = FixedBatchDeadline().decide(shown._replace(opened_s=trip.ended_s, memory=decision.memory))
-    assert decision.deadline_s == trips[-1].ended_s + limit_s
+    assert decision.deadline_s == trips[-1].ended_s + 2

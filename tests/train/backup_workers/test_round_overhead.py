@@ -37,11 +37,6 @@ def test_a_fast_link_to_one_worker_does_not_lengthen_an_epoch(quorum: str) -> No
     assert rounds[-1].closed_s <= 1.05 * full[-1].closed_s
 
 
-def test_behavior_1_still_ignores_the_round_overhead() -> None:
-    spec = make_spec(quorum="rate").model_copy(update={"behavior": 1})
-    assert fmean(closed.wait_for for closed in play(spec, ONE_ON_THE_ENGINES_HOST)) < 1.5
-
-
 @pytest.mark.parametrize("quorum", ["dynamic", "rate"])
 def test_a_real_straggler_is_still_not_waited_for(quorum: str) -> None:
     latency = Latency(Constant(0.5), factors={3: 3.0}, by_kind={**FREE, "aggregate": Constant(0.65)})
@@ -149,19 +144,18 @@ def test_a_rejected_k_is_tried_again_later() -> None:
 
 
 @pytest.mark.parametrize(
-    ("train", "behavior", "steps", "rate_steps"),
+    ("train", "steps", "rate_steps"),
     [
-        ({}, 2, [], [0, 1, 3, 7, 15, 31, 47]),
-        ({}, 1, [*range(50)], []),
-        ({"quorum": "dbw"}, 2, [*range(50)], []),
-        ({"quorum": "full"}, 2, [], []),
-        ({"workers": 1, "epochs": 0.5}, 2, [], []),
+        ({}, [], [0, 1, 3, 7, 15, 31, 47]),
+        ({"quorum": "dbw"}, [*range(50)], []),
+        ({"quorum": "full"}, [], []),
+        ({"workers": 1, "epochs": 0.5}, [], []),
     ],
 )
 def test_costly_statistics_are_computed_only_as_often_as_the_quorum_needs_them(
-    train: dict[str, Any], behavior: int, steps: list[int], rate_steps: list[int]
+    train: dict[str, Any], steps: list[int], rate_steps: list[int]
 ) -> None:
-    spec = make_spec(**{"epochs": 3, **train}).model_copy(update={"behavior": behavior})
+    spec = make_spec(**{"epochs": 3, **train})
     submitted = [item.work for _, actions in simulate_run(spec, Latency(Constant(0.1))) for item in actions.submit]
     aggregates = [work for work in submitted if work.kind == "aggregate"][:50]
     assert [step for step, work in enumerate(aggregates) if work.params["keep_mean"]] == steps
@@ -181,13 +175,13 @@ def test_dynamic_waits_only_once_for_a_new_straggler(start_s: float, factor: flo
 
 
 @pytest.mark.parametrize(
-    ("quorum", "behavior", "compares"),
-    [("dynamic", 7, False), ("dynamic", 6, True), ({"dynamic": {"aim": "loss"}}, 7, True)],
+    ("quorum", "compares"),
+    [("dynamic", False), ({"dynamic": {"aim": "loss"}}, True)],
 )
 def test_steps_with_one_gradient_are_compared_only_if_the_quorum_reads_the_variance(
-    quorum: Any, behavior: int, compares: bool
+    quorum: Any, compares: bool
 ) -> None:
-    spec = make_spec(epochs=3, workers=2, quorum=quorum).model_copy(update={"behavior": behavior})
+    spec = make_spec(epochs=3, workers=2, quorum=quorum)
     run = simulate_run(spec, Latency(Constant(0.1), factors={1: 10.0}))
     steps = [item.work.params for _, actions in run for item in actions.submit if item.work.kind == "aggregate"]
     single = [step["keep_mean"] for step in steps if len(step["gradients"]) == 1]

@@ -23,7 +23,7 @@ STEPS = [(epoch, torch.arange(first, first + 10)) for epoch in (0, 1) for first 
 
 
 def make_context(num_workers=0, **options):
-    compute = ComputeOptions(loader=LoaderOptions(num_workers=num_workers), seed_batches=True, **options)
+    compute = ComputeOptions(loader=LoaderOptions(num_workers=num_workers), **options)
     return Context(load_task(AUGMENTED, compute=compute), 3)
 
 

@@ -9,7 +9,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint
 
-from ripieno.trainers.distributed.weight_recasting import recast_products, recast_weights
+from ripieno.trainers.distributed.weight_recasting import recast_weights
 
 
 class Transposed(nn.Linear):
@@ -43,12 +43,11 @@ MODELS = {
 }
 
 
-@pytest.mark.parametrize("recast", [recast_weights, recast_products])
 @pytest.mark.parametrize("frozen", [False, True])
 @pytest.mark.parametrize("name", MODELS)
-def test_gradients_equal_those_of_autocast_and_no_cast_is_kept(name, frozen, recast):
+def test_gradients_equal_those_of_autocast_and_no_cast_is_kept(name, frozen):
     model, inputs, found = MODELS[name]().requires_grad_(not frozen), torch.randn(2, 3, 8, requires_grad=True), []
-    for context in (nullcontext, recast):
+    for context in (nullcontext, recast_weights):
         with context(), torch.autocast("cpu", torch.bfloat16), WeightCopies(model) as seen:
             loss = model(inputs).float().sin().sum()
             freed = [copy.expired() for copy in seen.copies]
