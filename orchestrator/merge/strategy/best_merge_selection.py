@@ -486,7 +486,10 @@ class MergeStrategy(Strategy):
         """Queue the test of the candidate with equal weights, or a baseline if no candidate has them."""
         state = self.state
         baseline = make_baseline(self.settings, self.sources, chosen)
-        matches = [entry.has_equal_weights and entry.recipe == baseline.recipe for entry in state.candidates]
+        matches = [
+            bool(entry.weights) and entry.has_equal_weights and entry.recipe == baseline.recipe
+            for entry in state.candidates
+        ]
         if any(matches):
             state.equal_weights = matches.index(True)
         else:
