@@ -1,0 +1,180 @@
+"""The results that a Task's trials delivered after the newest snapshot.
+
+A result does not name its trial. But segments take turns in a fixed order, a new trial's configuration is journaled,
+and ASHA promotes by score. The choices of other searchers that pause trials cannot be followed.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections import deque
+from itertools import pairwise
+from math import isfinite, nan
+from typing import Any
+
+from ripieno.orchestrator.records.migrations.outcomes.journal_window import Entry, Job, Reader
+from ripieno.orchestrator.records.migrations.outcomes.old_run import OldRun, OldSnapshot
+from ripieno.orchestrator.records.migrations.outcomes.task_segments import (
+    CLOSE,
+    Pauses,
+    Segment,
+    SegmentQueue,
+    read_value,
+)
+from ripieno.orchestrator.records.migrations.outcomes.trial_table import (
+    DIVERGED,
+    DONE,
+    FAILED,
+    RUNNING,
+    STOPPED,
+    WAITING,
+    Checkpoint,
+    Trial,
+    TrialTable,
+    get_selection,
+    list_inherited,
+    to_score,
+)
+
+FULL_BUDGET_METHODS = ("random", "sobol", "grid", "tpe", "gp", "cma_es", "nsga2")
+
+
+class LaterTaskTrials(Reader):
+    """Adds those results to a table.
+
+    Attributes:
+        unassigned: The number of results whose trial is unknown.
+    """
+
+    def __init__(self, run: OldRun, start: OldSnapshot, table: TrialTable) -> None:
+        super().__init__(run, start)
+        assert run.spec.search is not None
+        self.unassigned = 0
+        self._search = search = run.spec.search
+        self._table = table
+        self._pauses = Pauses(run.spec)
+        state = get_selection(start)
+        chains = state.get("confirmation", {}).get("chains", {}) if search.autohas else state.get("chains", {})
+        next_id = start.parts[0] if "finale" in start.strategy and "next_id" not in start.strategy else start.strategy
+        self._queue = SegmentQueue(search, next_id.get("next_id", 1), chains)
+        self._is_over = state.get("phase") in ("confirm", "test") and not search.autohas
+        self._limit = len(list_inherited(search)) + (state.get("steering", {}).get("trials") or search.trials)
+        self._configs: deque[dict[str, Any]] = deque()
+        self._reached: dict[float, list[tuple[float, int]]] = {rung: [] for rung in self._pauses.rungs[:-1]}
+        self._waiting: dict[float, list[tuple[float, int]]] = {rung: [] for rung in self._reached}
+        for number, trial in table.trials.items() if search.method.name == "asha" else ():
+            for point in trial.points:
+                self._enter_rung(number, *point, waits=trial.status == WAITING and point == trial.points[-1])
+
+    def observe(self, entry: Entry) -> None:
+        if self._is_over:
+            return
+        freed = 0
+        for job in entry.arrived:
+            if job.id >= 0 and ("diverged" in job.metrics or job.result.failure) and job.is_final:
+                freed += self._take(job)
+        if self._search.autohas:
+            self._begin_selection(entry)
+            return
+        self._configs += (config for config in entry.batch.choices.get("config", ()) if isinstance(config, dict))
+        last_id = max((job.id for job in entry.sent), default=-1)
+        while not self._is_over and (freed > 0 or self._configs or self._queue.next_id <= last_id):
+            following = self.jobs.get(self._queue.next_id)
+            if (
+                following
+                and following.result.attempt == 1
+                and following.sent.number > entry.number
+                and not self._configs
+            ):
+                break
+            if not (self._queue.ready or self._begin_segment(entry)):
+                break
+            self._queue.request()
+            freed -= 1
+
+    def _take(self, job: Job) -> bool:
+        """Record a result, and return whether it was a trial's."""
+        is_known = job.id in self._queue.running or self._search.autohas
+        if not (taken := is_known and self._queue.take(job)):
+            self.unassigned += "train_loss" in job.metrics
+            return False
+        segment, epochs, is_over = taken
+        trial = self._table.trials[segment.key]
+        trial.seconds += job.result.computed_s
+        trial.ended_s, trial.worker = job.result.received_s, job.result.worker
+        if (value := read_value(job, self._search)) is not None:
+            trial.epochs += epochs
+            trial.points.append((segment.at, value))
+            trial.final = {k[6:]: v for k, v in job.metrics.items() if k.startswith("final.") and isfinite(v)}
+        if is_over:
+            self._end_segment(segment, job, value)
+        return True
+
+    def _end_segment(self, segment: Segment, job: Job, value: float | None) -> None:
+        search, trial, failure = self._search, self._table.trials[segment.key], job.result.failure
+        known = {"seconds": trial.seconds, **{k.removeprefix("validation_"): v for k, v in job.metrics.items()}}
+        names = search.autohas.cost.targets if search.autohas and search.autohas.cost else search.objectives
+        trial.others = {name: known[name] for name in names if isfinite(known.get(name, nan))} or trial.others
+        if value is None:
+            trial.status = FAILED if failure or job.result.outputs or "out_of_memory" in job.metrics else DIVERGED
+            trial.cause = f"{failure.cause}: {failure.message}" if failure and not search.autohas else ""
+            return
+        score = to_score(value, search.direction)
+        trial.status = DONE if segment.at >= self._pauses.rungs[-1] or search.autohas else WAITING
+        trial.score = max(trial.score, score)
+        if weights := job.result.outputs.get("weights"):
+            self._table.kept.setdefault(segment.key, []).append(Checkpoint(segment.at, trial.config, score, weights))
+            self._table.add_to_front(segment.key, search)
+        self._enter_rung(segment.key, segment.at, value, waits=bool(weights))
+
+    def _enter_rung(self, number: int, epochs: float, value: float, *, waits: bool) -> None:
+        if epochs in self._reached:
+            insort(self._reached[epochs], place := (-to_score(value, self._search.direction), number))
+            if waits:
+                insort(self._waiting[epochs], place)
+
+    def _begin_segment(self, entry: Entry) -> bool:
+        """Queue the segment that the searcher chose next. Return False if there is none, or if it is unknown."""
+        trials, rungs, method = self._table.trials, self._pauses.rungs, self._search.method.name
+        if method != "asha" and method not in FULL_BUDGET_METHODS:
+            return False
+        for rung, end in reversed([*pairwise(rungs)]):
+            waiting, reached = self._waiting[rung], self._reached[rung]
+            if waiting and bisect_left(reached, waiting[0]) < int(len(reached) / self._pauses.eta + CLOSE):
+                _, number = waiting.pop(0)
+                trials[number].status = RUNNING
+                self._queue.ready.append(Segment(number, end, rung))
+                return True
+        stored = self.start.parts[0].get("configs", ()) if self.start.parts else ()
+        is_unjournaled = not self.run.layout.journals_configs and len(trials) < self._limit
+        if self._configs or len(trials) < len(stored) or (is_unjournaled and self._queue.next_id in self.jobs):
+            config = self._configs.popleft() if self._configs else next(iter(stored[len(trials) :]), None)
+            self._table.unknown |= {len(trials)} if config is None else set()
+            self._queue.ready.append(Segment(len(trials), rungs[0]))
+            trials[len(trials)] = Trial(config or {}, self._find_strategy_time_s(entry))
+            return True
+        self._is_over = not self._queue.running and (len(trials) >= self._limit or self._queue.next_id in self.jobs)
+        for trial in trials.values() if self._is_over else ():
+            trial.status = STOPPED if trial.status == WAITING else trial.status
+        return False
+
+    def _find_strategy_time_s(self, entry: Entry) -> float:
+        """Return the arrival of the latest result of a trial or of "init"."""
+        init = self.jobs.get(0)
+        earlier_s = init.result.received_s if init else self.start.strategy.get("now_s", 0.0)
+        return float(max([earlier_s, *(job.result.received_s for job in entry.arrived if job.id > 0)]))
+
+    def _begin_selection(self, entry: Entry) -> None:
+        """Add the retraining runs of AutoHAS, if this entry has journaled their configurations."""
+        confirm, trials = self._search.confirm, self._table.trials
+        lists = (item for item in entry.batch.choices.get("policy", ()) if isinstance(item, list))
+        configs = next((item for item in lists if item and isinstance(item[0], dict)), None)
+        is_covering = any(job.role != "worker" for job in entry.sent)
+        if trials or configs is None or confirm is None or is_covering:
+            return
+        seeds = self.start.strategy.get("plan", {}).get("seeds", confirm.seeds)
+        first_id = min((job.id for job in self.jobs.values() if "train_loss" in job.metrics), default=None)
+        self._queue.next_id = first_id if first_id and first_id - 1 in self.jobs else 1 << 62
+        for config in (config for config in configs for _ in range(seeds)):
+            self._queue.ready.append(Segment(len(trials), self._search.epochs))
+            trials[len(trials)] = Trial(config, self._find_strategy_time_s(entry))

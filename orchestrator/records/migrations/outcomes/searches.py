@@ -1,0 +1,265 @@
+"""The progress of a search, from the results that gave its trials their values."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from math import inf, isclose
+
+from ripieno.orchestrator.engine.core.messages import WORKER, Counts, Late, Row
+from ripieno.orchestrator.records.migrations.outcomes.evaluations import (
+    EVALUATE,
+    EvaluationRows,
+    is_evaluation_part,
+    read_split_sizes,
+)
+from ripieno.orchestrator.records.migrations.outcomes.journal_window import Entry, Job, Reader
+from ripieno.orchestrator.records.migrations.outcomes.old_run import OldRun, OldSnapshot
+from ripieno.orchestrator.records.migrations.outcomes.step_metrics import select_hook_metrics
+from ripieno.orchestrator.records.migrations.outcomes.task_segments import (
+    Pauses,
+    Segment,
+    SegmentQueue,
+    read_value,
+)
+from ripieno.orchestrator.records.migrations.outcomes.trial_table import (
+    DONE,
+    FAILED,
+    RUNNING,
+    STOPPED,
+    WAITING,
+    WORST,
+    Trial,
+    get_rank_key,
+    is_usable,
+    list_inherited,
+    load_table,
+    to_score,
+)
+
+
+class TaskSearch(Reader):
+    """A search over a Task. A result belongs to a trial whose curve goes on with its value.
+
+    Args:
+        trials: All trials, as they were in the end.
+    """
+
+    def __init__(self, run: OldRun, start: OldSnapshot, trials: Mapping[int, Trial]) -> None:
+        super().__init__(run, start)
+        assert run.spec.search is not None
+        self._search = run.spec.search
+        self._trials = trials
+        self._pauses = Pauses(run.spec)
+        self._final = run.newest.strategy
+        self._brackets = run.newest.parts[0].get("members", []) if self._search.method.name == "hyperband" else []
+        state, table = start.strategy, load_table(start, self._search)
+        self._evaluations = EvaluationRows(run, state.get("samples", {}))
+        self._steps: int = state.get("steps", 0)
+        self._results = self._steps  # in request order
+        self._epochs: float = state.get("epochs", 0.0)
+        self._best = max((kept.score for kept in table.rank_checkpoints().values()), default=WORST)
+        inherited = range(len(list_inherited(self._search)))
+        earlier = {number: trial for number, trial in table.trials.items() if number not in inherited}
+        self._judged = {n for n, trial in earlier.items() if trial.status != RUNNING or trial.score > WORST}
+        self._paused = {number for number, trial in earlier.items() if trial.status in (WAITING, STOPPED)}
+        self._seen = {number: len(table.trials[number].points) if number in table.trials else 0 for number in trials}
+        self._freed: dict[int, int] = {}  # by trial, the entry of its latest result
+        self._last = {(trial.ended_s, trial.worker): n for n, trial in trials.items() if n not in inherited}
+        self._by_value = defaultdict[float, list[int]](list)  # the trials by their next value
+        self._unstarted = sorted(trials, key=lambda number: (trials[number].began_s, number), reverse=True)
+        is_over = not any(trial.status in (RUNNING, WAITING) for trial in trials.values())
+        self._ended_s = max((time_s for time_s, _ in self._last), default=inf) if is_over else inf
+        self._matched: dict[int, tuple[int, float, float]] = {}  # by work id: the trial, its epochs, and those added
+        self._confirmation: SegmentQueue | None = None
+        self._runs = self._finished_runs = self._last_id = 0
+        if state.get("phase") == "confirm":
+            self._confirmation = SegmentQueue(self._search, state["next_id"], state["confirmation"]["chains"])
+            self._runs = len(state["confirmation"]["runs"])
+            self._finished_runs = sum(item.get("score") is not None for item in state["confirmation"]["runs"])
+
+    def classify(self, job: Job) -> None:
+        if is_evaluation_part(job):
+            job.kind = EVALUATE
+        elif "train_samples" in job.metrics:
+            job.kind, job.counts = "init", Counts.REQUIRED
+        elif "diverged" in job.metrics or (job.role == WORKER and not job.succeeded and job.id):
+            job.kind, job.counts, job.late = "trial", Counts.QUORUM, Late.KEEP
+
+    def request(self, job: Job) -> None:
+        parts = self._evaluations.parts
+        if job.kind == "init":
+            parts.samples = read_split_sizes(job.metrics)
+        elif job.kind == "trial" and job.result.received_s <= self._ended_s and job.is_final:
+            self._last_id = job.id
+            self._match(job)
+        elif job.kind != "trial":
+            parts.request(job, self._results)
+        self._results += job.kind == "trial" and job.is_final
+
+    def _match(self, job: Job) -> None:
+        """Find the trial of a result. A trial's last result is known by its time."""
+        while self._unstarted and self._trials[self._unstarted[-1]].began_s <= job.latest.now_s:
+            self._await_value(self._unstarted.pop())
+        value = read_value(job, self._search)
+        number = self._last.get((job.result.received_s, job.result.worker))
+        options = self._by_value.get(value, []) if value is not None else []
+        if number is None:
+            fitting = (other for other in options if self._can_have(other, job))
+            number = min(fitting, key=lambda other: self._rank_option(other, job), default=None)
+        if number is None:
+            return
+        points, seen = self._trials[number].points, self._seen[number]
+        before = points[seen - 1][0] if seen else 0.0
+        if number in options:
+            options.remove(number)
+            self._seen[number] += 1
+            self._await_value(number)
+        epochs = points[seen][0] if self._seen[number] > seen else before
+        self._freed[number] = job.arrival.number
+        self._matched[job.id] = number, epochs, min(epochs - before, self._search.validate_every)
+
+    def _await_value(self, number: int) -> None:
+        if self._seen[number] < len(points := self._trials[number].points):
+            self._by_value[points[self._seen[number]][1]].append(number)
+
+    def _can_have(self, number: int, job: Job) -> bool:
+        trial = self._trials[number]
+        has_more = self._seen[number] + 1 < len(trial.points) or trial.status not in (DONE, STOPPED, WAITING)
+        return has_more and job.result.received_s < trial.ended_s and self._freed.get(number, 0) <= job.latest.number
+
+    def _rank_option(self, number: int, job: Job) -> tuple[bool, int, int]:
+        """Prefer a trial that had to be requested by now, as its segment was under way or it had just begun."""
+        seen = self._seen[number]
+        is_paused = seen > 0 and self._is_pause(number, self._trials[number].points[seen - 1][0])
+        return is_paused, self._freed.get(number, job.latest.number), number
+
+    def _is_pause(self, number: int, epochs: float) -> bool:
+        return self._pauses.is_pause(epochs, self._brackets[number] if number < len(self._brackets) else 0)
+
+    def observe(self, entry: Entry) -> None:
+        results = [job for job in self.list_told(entry) if job.kind == "trial" and job.is_final]
+        for job in results:
+            latest = self._take(job)
+        if results:
+            samples = sum(job.metrics.get("samples", 0.0) for job in results)
+            entry.add_row(Row(self._steps, {**self._describe_progress(), **latest, "samples": samples}, frequent=True))
+            if self._confirmation is None and any(job.result.received_s >= self._ended_s for job in results):
+                self._begin_confirmation()
+            if self._confirmation is not None and self._finished_runs == self._runs:
+                self._add_choice(entry)
+        for job in entry.sent:
+            self._paused.discard(self._matched.get(job.id, (-1,))[0])
+        self.follow_open_round(entry, 0)
+
+    def _take(self, job: Job) -> dict[str, float]:
+        self._steps += 1
+        value = read_value(job, self._search)
+        metrics = select_hook_metrics(job.metrics) | ({} if value is None else {f"trial_{self._search.metric}": value})
+        if self._confirmation is not None and (taken := self._confirmation.take(job)):
+            segment, added, is_over = taken
+            self._epochs += added
+            self._finished_runs += is_over
+            return {"trial_epochs": segment.at, **metrics}
+        if job.id not in self._matched:
+            return metrics
+        number, epochs, added = self._matched.pop(job.id)
+        self._epochs += added
+        self._paused.discard(number)
+        if value is None or "weights" not in job.result.outputs or self._is_pause(number, epochs):
+            self._judged.add(number)
+            if value is not None and not isclose(epochs, self._search.epochs):
+                self._paused.add(number)
+            if value is not None and job.result.outputs:
+                self._best = max(self._best, to_score(value, self._search.direction))
+        return {"trial_epochs": epochs, **metrics}
+
+    def _describe_progress(self) -> dict[str, float]:
+        judged = len(self._judged) + self._finished_runs * self.run.layout.counts_retraining
+        metrics = {"trials": float(judged), "epochs": self._epochs}
+        if self._runs:
+            metrics["confirmation_runs"] = float(self._finished_runs)
+        if self._pauses.stops_early:
+            metrics["stopped_early"] = float(len(self._paused))
+        if self._best > WORST:
+            metrics[f"best_{self._search.metric}"] = to_score(self._best, self._search.direction)
+        return metrics
+
+    def _begin_confirmation(self) -> None:
+        search = self._search
+        for number, trial in self._trials.items():  # the search's end has interrupted some
+            if trial.status == STOPPED and trial.points and number in self._freed:
+                self._judged.add(number)
+                self._paused.add(number)
+                self._best = max(self._best, trial.score)
+        top, seeds = search.retraining
+        configs = {str(sorted(trial.config.items())) for trial in self._trials.values() if trial.score > WORST}
+        is_stored = self._final.get("phase") in ("confirm", "test")
+        self._runs = len(self._final["confirmation"]["runs"]) if is_stored else min(top, len(configs)) * seeds
+        self._confirmation = SegmentQueue(search, self._last_id + 1)
+        self._confirmation.ready.extend(Segment(key, search.epochs) for key in range(self._runs))
+
+    def _add_choice(self, entry: Entry) -> None:
+        if chosen := self._final.get("chosen"):
+            value = {
+                self.run.layout.chosen_prefix + self._search.metric: to_score(chosen["score"], self._search.direction)
+            }
+            entry.add_row(
+                Row(self._steps, {**self._describe_progress(), "chosen_trial": float(chosen["trial"]), **value})
+            )
+
+
+class ObjectiveSearch(Reader):
+    """A search over a function or command, which logs a row when a trial ends.
+
+    Args:
+        trials: All trials, as they were in the end.
+    """
+
+    def __init__(self, run: OldRun, start: OldSnapshot, trials: Mapping[int, Trial]) -> None:
+        super().__init__(run, start)
+        assert run.spec.search is not None
+        self._search = run.spec.search
+        state = start.strategy
+        inherited = list_inherited(self._search)
+        ended = (trial for number, trial in trials.items() if trial.status != RUNNING and number >= len(inherited))
+        self._ended = defaultdict[tuple[float, str], list[Trial]](list)
+        for trial in ended:
+            self._ended[trial.ended_s, trial.worker].append(trial)
+        fields = {"trials": "ended", "stopped_early": "stopped", "failed": "failed"}
+        self._totals = {name: float(state.get(field, 0)) for name, field in fields.items()}
+        earlier = filter(is_usable, load_table(start, self._search).trials.values())
+        self._best = min(earlier, key=get_rank_key, default=None)
+        self._latest: tuple[Entry, Row] | None = None
+
+    def classify(self, job: Job) -> None:
+        job.kind = "objective" if "ended" in job.metrics or not job.succeeded else "stop_objective"
+        job.counts, job.late = Counts.QUORUM, Late.KEEP
+
+    def observe(self, entry: Entry) -> None:
+        times = dict.fromkeys((job.result.received_s, job.result.worker) for job in self.list_told(entry))
+        ended = [trial for time in times for trial in self._ended.pop(time, ())]
+        latest: dict[str, float] = {}
+        for trial in ended:
+            self._totals["trials"] += 1
+            self._totals["stopped_early"] += trial.status == STOPPED and trial.repeats is None
+            self._totals["failed"] += trial.status == FAILED and trial.repeats is None
+            latest |= self._name_value("trial", trial)
+            if is_usable(trial) and (self._best is None or get_rank_key(trial) < get_rank_key(self._best)):
+                self._best = trial
+        if ended:
+            best = self._name_value("best", self._best) if self._best else {}
+            self._latest = entry, Row(int(self._totals["trials"]), {**self._totals, **latest, **best}, frequent=True)
+            entry.add_row(self._latest[1])
+        self.follow_open_round(entry, 0)
+
+    def finish(self, last: Entry) -> None:
+        """Give the last row the search's result, which may rank the trials differently."""
+        if self.run.outcome and self._latest is not None and self._latest[0].rows:
+            entry, row = self._latest
+            entry.rows.clear()
+            entry.add_row(Row(row.step, {**row.metrics, **self.run.outcome["metrics"]}))
+
+    def _name_value(self, prefix: str, trial: Trial) -> dict[str, float]:
+        value = to_score(trial.score, self._search.direction)
+        return {f"{prefix}_{self._search.metric}": value} if trial.score > WORST else {}
