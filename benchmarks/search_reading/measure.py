@@ -18,7 +18,8 @@ from benchmarks.search_reading.killed_search import NAME, REPORT_S, REPORTS, wri
 from ripieno.orchestrator.search.strategy.objective_function_search import PROGRESS_S
 
 RIPIENO = (sys.executable, "-m", "ripieno")
-REPEATS = 3
+REPEATS = 5
+START_UP_TRIALS = 2  # `show` of so small a search takes only its start-up
 WITHIN_S = 200.0
 
 
@@ -30,7 +31,7 @@ def _time_show(project: Path, best: float) -> float:
 
 
 def _kill_with_children(engine: psutil.Process) -> None:
-    """End the run at once. After a stop, it would replay its whole journal for the summary."""
+    """End the run at once. After a stop, it would read all its outcomes for the summary."""
     with suppress(psutil.NoSuchProcess):
         for process in [engine, *engine.children(recursive=True)]:
             with suppress(psutil.NoSuchProcess):
@@ -58,7 +59,14 @@ def measure(*, quick: bool) -> Report:
     with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         project = Path(folder)
         marker = project / "started"
-        best = write_killed_search(project, marker, trials, round(PROGRESS_S / REPORT_S))
-        show_s = median(_time_show(project, best) for _ in range(REPEATS))
-        row = {"trials": trials, "reports": REPORTS, "show, s": show_s, "resume, s": _time_resume(project, marker)}
+        (small := project / "small").mkdir()
+        sizes = {project: trials, small: START_UP_TRIALS}
+        best = {
+            path: write_killed_search(path, marker, count, round(PROGRESS_S / REPORT_S))
+            for path, count in sizes.items()
+        }
+        pairs = [[_time_show(path, best[path]) for path in sizes] for _ in range(REPEATS)]
+        show_s, start_up_s = map(median, zip(*pairs, strict=True))
+        times = {"show, s": show_s, "start-up, s": start_up_s, "resume, s": _time_resume(project, marker)}
+        row = {"trials": trials, "reports": REPORTS, **times}
     return Report("search_reading", {"quick": quick, "repeats": REPEATS}, [row])

@@ -15,6 +15,7 @@ PACKAGES = (
     "train",
     "tracking",
     "runtime",
+    "records",
     "spec",
     "engine",
 )
@@ -59,6 +60,7 @@ ELSEWHERE = {
     "federate": "compat/test_flower compat/test_site",
     "scripts": "compat/test_automatic",
     "train": "contract/test_quorum",
+    "records": "compat/test_stored compat/test_runs",
     "engine": "contract/test_journals contract/test_pools contract/test_tensor_stores compat/test_runs",
     "cluster": "contract/test_launchers contract/test_sessions compat/test_node_messages",
     "trainers": "contract/test_gang_backends",

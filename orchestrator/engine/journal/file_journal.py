@@ -183,6 +183,12 @@ class FileJournal:
                 plain.unlink(missing_ok=True)
                 get_compressed_path(plain).unlink(missing_ok=True)
 
+    def skip_to(self, position: int) -> None:
+        """Continue at a later position, as if `forget` had deleted the records in between. Raises OSError."""
+        if position > self.position:
+            self.position = position
+            self._rotate()
+
     def close_segment(self) -> None:
         """Start a new segment and compress the closed ones, so that all records can be backed up.
 

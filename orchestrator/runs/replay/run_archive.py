@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import tarfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import closing
 from dataclasses import replace
 from importlib.metadata import distributions
@@ -31,7 +31,6 @@ from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.records.migrations.conversion import save_conversion
 from ripieno.orchestrator.records.stored_outcomes import locate_outcomes
 from ripieno.orchestrator.records.stored_run_reader import RecordedRun, list_stage_folders, read_run
-from ripieno.orchestrator.records.summary.model_hash_verification import read_end_record
 from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome, save_outcome
 from ripieno.orchestrator.records.trial_table_rows import TrialRow
 
@@ -98,7 +97,11 @@ def open_bundle(file: Path, into: Path) -> Path:
 
 def _copy_run(run: RecordedRun, target: RunFolder) -> None:
     with closing(FileJournal(target.journal, target.run)) as journal:
-        for record in _read_kept_records(run):
+        journal.append(_sanitize_record(next(run.journal.records())))
+        if run.spec.keep_journal == "since_snapshot":
+            for number in list_segments(run.files.journal)[1:2]:
+                journal.skip_to(run.journal.header(number).position)
+        for record in run.journal.records(journal.position):
             journal.append(_sanitize_record(record))
     (target.journal / "lock").unlink()
     _copy_outcomes(run, target)
@@ -113,14 +116,6 @@ def _copy_run(run: RecordedRun, target: RunFolder) -> None:
         save_outcome(
             replace(outcome, folder=target.path, reason=reason, model_file=None, tracking_uri="", mlflow_run_id="")
         )
-
-
-def _read_kept_records(run: RecordedRun) -> Iterator[Record]:
-    """Yield the whole journal or, if `keep_journal` has deleted records, only its start and end."""
-    numbers = list_segments(run.files.journal)
-    if run.spec.keep_journal == "all" or numbers[-1] - numbers[0] < len(numbers):
-        return run.journal.records()
-    return filter(None, (run.journal.started(), read_end_record(run.files)))
 
 
 def _copy_outcomes(run: RecordedRun, target: RunFolder) -> None:
