@@ -13,8 +13,11 @@ from shutil import rmtree
 
 import pytest
 
+from ripieno.orchestrator.engine.core.messages import Actions, EventBatch
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.journal.records import Ended, Record, Started
+from ripieno.orchestrator.engine.outcomes.outcome_log import OutcomeLogWriter
+from ripieno.orchestrator.engine.outcomes.outcome_records import HandledBatch
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import NoSuchRun, find_run
 from ripieno.orchestrator.errors import JournalDamaged
@@ -38,6 +41,10 @@ def append(files: RunFolder, *records: Record) -> None:
         for record in records:
             journal.append(record)
     (files.journal / "lock").write_text("")  # no owner
+    if batches := [record for record in records if isinstance(record, EventBatch)]:
+        with closing(OutcomeLogWriter(files.outcomes, 0)) as log:
+            for number, batch in enumerate(batches, start=1):
+                log.append(HandledBatch(number, batch, Actions()))
 
 
 @pytest.fixture

@@ -20,7 +20,8 @@ from ripieno.orchestrator.engine.core.messages import (
     EventBatch,
     GradientTimes,
 )
-from ripieno.orchestrator.engine.outcomes.outcome_records import HandledBatch, decode_outcome, encode_outcome
+from ripieno.orchestrator.engine.outcomes.outcome_records import HandledBatch
+from ripieno.orchestrator.engine.outcomes.record_encoding import PartCodec
 from ripieno.orchestrator.engine.worker_pools.latency_models import Constant, Latency, LogNormal
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
 from ripieno.orchestrator.records.statistics.run_statistics import Summary
@@ -48,10 +49,10 @@ SCRIPT = Spec.model_validate({"command": {"args": ["python", "train.py"]}})
 
 
 def summarize(events, *, through_log=False):
-    summary = Summary()
+    summary, writer, reader = Summary(), PartCodec(0), PartCodec(0)
     for batch, actions in events:
         if through_log:
-            _, batch, actions = decode_outcome(Raw(encode_outcome(HandledBatch(1, batch, actions))))
+            _, batch, actions = reader.decode(Raw(writer.encode(HandledBatch(1, batch, actions))))
         summary.observe(batch, actions)
     return summary
 

@@ -29,9 +29,9 @@ from ripieno.orchestrator.engine.outcomes.outcome_records import (
     EngineStart,
     HandledBatch,
     TrialUpdate,
-    encode_outcome,
     merge_trial_updates,
 )
+from ripieno.orchestrator.engine.outcomes.record_encoding import PartCodec
 from ripieno.orchestrator.engine.storage.safe_file_writes import read_file, write_durably
 from ripieno.orchestrator.errors import JournalDamaged
 
@@ -87,7 +87,7 @@ def is_from_engine(part: Part) -> bool:
 
 
 class OutcomeLogWriter:
-    """The only writer of a log, which continues it after event batch `after`. Its methods raise OSError.
+    """The only writer of a log, from event batch `after` on. After an OSError, only `close` may follow.
 
     `fence` is that of the engine's journal, or 0 for a converter. A record survives a kill once `append` has returned.
     One thread appends, and any thread may `sync`.
@@ -105,13 +105,14 @@ class OutcomeLogWriter:
         self._open_part()
 
     def append(self, record: EngineStart | HandledBatch) -> None:
-        encoded = encode_outcome(record)
-        self._write(BATCHES, encoded)
+        part = self._find_room()
+        encoded = self._codec.encode(record)
+        part.append(b"".join((BATCHES, _ONE_ITEM, encoded)))
         self._batches.append(msgspec.Raw(encoded))
         self._number = record.number
 
     def append_trials(self, update: TrialUpdate) -> None:
-        self._write(TRIALS, msgspec.msgpack.encode(update))
+        self._find_room().append(b"".join((TRIALS, _ONE_ITEM, msgspec.msgpack.encode(update))))
         self._trials.append(update)
 
     def sync(self) -> None:
@@ -146,15 +147,16 @@ class OutcomeLogWriter:
             self.close()
             self._number = number
 
-    def _write(self, kind: bytes, encoded: bytes) -> None:
+    def _find_room(self) -> SegmentWriter:
         if self._part is None or self._part.size_bytes >= PART_BYTES:
             self.close()
             self._open_part()
         assert self._part is not None
-        self._part.append(b"".join((kind, _ONE_ITEM, encoded)))
+        return self._part
 
     def _open_part(self) -> None:
         self._index += 1
+        self._codec = PartCodec(self._number)
         self._batches: list[msgspec.Raw] = []
         self._trials: list[TrialUpdate] = []
         self._folder.mkdir(exist_ok=True)

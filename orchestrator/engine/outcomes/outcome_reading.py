@@ -13,9 +13,9 @@ from ripieno.orchestrator.engine.outcomes.outcome_records import (
     EngineStart,
     HandledBatch,
     TrialUpdate,
-    decode_outcome,
     merge_trial_updates,
 )
+from ripieno.orchestrator.engine.outcomes.record_encoding import PartCodec
 
 _decode_trials = msgspec.msgpack.Decoder(TrialUpdate).decode
 
@@ -34,7 +34,7 @@ class OutcomeCursor:
     def __init__(self, folder: Path, since: float = 0) -> None:
         self._folder = folder
         self._index, self.number = max((part[:2] for part in list_parts(folder) if part.after <= since), default=(0, 0))
-        self._count = 0  # records read of the part `_index`
+        self._count, self._codec = 0, PartCodec(self.number)  # the records read of the part `_index`
         self.problems: list[str] = []
 
     def is_superseded(self) -> bool:
@@ -46,7 +46,7 @@ class OutcomeCursor:
         parts = [part for part in list_parts(self._folder) if part.index >= self._index]
         for part, last in zip(parts, _find_last_numbers(parts), strict=True):
             if part.index > self._index:
-                self._index, self._count = part.index, 0
+                self._index, self._count, self._codec = part.index, 0, PartCodec(part.after)
             if part.after <= last:
                 yield from self._read_part(part, last)
 
@@ -57,8 +57,8 @@ class OutcomeCursor:
         encoded, problem = read_part(part, BATCHES)
         for data in encoded[self._count :]:
             try:
-                record = decode_outcome(data)
-            except msgspec.DecodeError:
+                record = self._codec.decode(data)
+            except msgspec.DecodeError, KeyError:
                 problem = f"{part.path} has a record that cannot be decoded"
                 break
             if record.number > last:
