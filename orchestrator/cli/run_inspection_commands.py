@@ -70,13 +70,15 @@ def report(
     """Write a self-contained HTML report of one or more runs."""
     forward_if_remote("report", runs, state, to)
     from ripieno.orchestrator.cli.run_output_formatting import render_run, render_text
-    from ripieno.orchestrator.records.run_status import read_status
+    from ripieno.orchestrator.records.run_status import read_status_or_damage
     from ripieno.orchestrator.records.stored_run_reader import list_stage_folders
     from ripieno.orchestrator.runs.html_report import write_report
 
     found = list(dict.fromkeys(find_run_or_bundle(run, state) for run in runs))
     texts = {
-        part: render_text(render_run(read_status(part))) for folder in found for part in list_stage_folders(folder)
+        part: render_text(render_run(read_status_or_damage(part, verify_models=True)))
+        for folder in found
+        for part in list_stage_folders(folder)
     }
     write_report(", ".join(folder.name for folder in found), texts, to, compared=len(found) > 1)
     print(to)
@@ -300,7 +302,7 @@ def show(
         _print_advice(folder, json)
         return
     from ripieno.orchestrator.cli.run_output_formatting import render_run
-    from ripieno.orchestrator.records.run_status import read_status
+    from ripieno.orchestrator.records.run_status import read_status, read_status_or_damage
     from ripieno.orchestrator.runs.replay.run_archive import is_bundle
 
     queued = queue_commands.find_submitted(folder.name, state)
@@ -311,14 +313,17 @@ def show(
     from ripieno.orchestrator.cli.queue_status_formatting import list_queue_facts
     from ripieno.orchestrator.cli.trials_so_far import read_trials_so_far
 
-    found = read_status(folder)
+    found = read_status_or_damage(folder, verify_models=True)
     bundled = [
         (f"ripieno {verb} {run}", purpose) for verb, purpose in (("show --why", "decisions"), ("replay", "reproduce"))
     ]
     queue_facts = () if queued is None else list_queue_facts(queued, time.time())
     so_far = read_trials_so_far(folder, found.spec)
     text = render_run(found, [*queue_facts, *so_far.describe()], bundled if is_bundle(run) else None)
-    print_text_or_json(so_far.add_to(found), text, json)
+    if found.spec or found.status != "damaged":
+        print_text_or_json(so_far.add_to(found), text, json)
+    if found.status == "damaged":
+        read_status(folder)  # raises, now that all that can be read is shown
 
 
 def _print_decisions(folder: Path, every: bool, json: bool) -> None:

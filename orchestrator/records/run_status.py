@@ -58,7 +58,7 @@ class Run:
 
     @property
     def verb(self) -> str:
-        """The verb (of the first stage, for a chain), or "" if the journal is damaged."""
+        """The verb (of the first stage, for a chain), or "" if the journal's first record is damaged."""
         from ripieno.orchestrator.spec import SECTIONS  # deferred: imports pydantic, which listing does not need
 
         return next((verb for verb in SECTIONS if self.spec.get(verb) is not None), "")
@@ -113,12 +113,16 @@ def _read_queue_status(files: RunFolder) -> tuple[str, str]:
     return "", ""
 
 
-def read_status_or_damage(folder: Path) -> Run:
-    """Read a run's status without verifying model files. Report damage as a status instead of raising."""
+def read_status_or_damage(folder: Path, *, verify_models: bool = False) -> Run:
+    """Read a run's status like `read_status`, but report damage as a status instead of raising."""
     try:
-        return read_status(folder, verify_models=False)
+        return read_status(folder, verify_models=verify_models)
     except JournalDamaged as damaged:
-        return Run(folder, {}, get_start_time_s(folder), "damaged", None, (str(damaged),))
+        spec: Any = {}
+        with suppress(JournalDamaged):
+            if started := JournalReader(RunFolder(folder).journal, folder.name).started():
+                spec = redact_spec(started.spec)
+        return Run(folder, spec, get_start_time_s(folder), "damaged", None, (str(damaged),))
 
 
 def list_all_runs(state: Path) -> list[Run]:

@@ -110,9 +110,9 @@ def read_batches(run: RecordedRun, problems: list[str] | None = None) -> Iterato
 def read_trial_updates(run: RecordedRun) -> tuple[TrialUpdate, list[str]]:
     """Return a search's trials so far, and a sentence for each part of the run whose trials cannot be read."""
     located = locate_outcomes(run)
-    expected, has_begun = _count_stored_batches(run, located), run.journal.find_end() > 1
+    expected = _count_stored_batches(run, located)
     trials, problems = read_trials(located.path)
-    if has_begun and not located.path.is_dir():
+    if not located.path.is_dir() and run.journal.find_end() > 1:
         problems.append(f"{located.path} is missing")
     elif not problems and (last := find_last_number(located.path)) < expected:
         problems.append(_describe_early_end(located, last, expected))

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, cast
 
 import msgspec
 
+from ripieno._shared.run_format import FORMAT
 from ripieno.orchestrator.engine.journal.reader import JournalReader, list_segments
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.journal.snapshots import Snapshots
@@ -23,6 +24,7 @@ from ripieno.orchestrator.engine.storage.withheld_values import (
     save_withheld,
 )
 from ripieno.orchestrator.errors import JournalDamaged, UnsupportedRelease
+from ripieno.orchestrator.records.migrations.conversion import read_conversion
 from ripieno.orchestrator.records.migrations.first_release import complete_start_record, find_release_commit
 from ripieno.orchestrator.records.stored_specs import NewerFormat, parse_stored, read_format
 from ripieno.orchestrator.spec import Spec
@@ -77,7 +79,7 @@ def read_run(folder: Path) -> RecordedRun:
 
     Raises:
         JournalDamaged: The first record is missing or unreadable, or has a spec that this version cannot parse.
-        UnsupportedRelease: A newer release wrote the run.
+        UnsupportedRelease: A newer release wrote or converted the run.
     """
     files = RunFolder(folder.resolve())
     journal = JournalReader(files.journal, files.run)
@@ -95,6 +97,8 @@ def read_run(folder: Path) -> RecordedRun:
     except ValueError as error:
         reason = " ".join(str(error).split())
         raise JournalDamaged(str(files.journal), 0, f"this version cannot read the run's spec: {reason}") from None
+    if (converted := read_conversion(files.outcomes)) and converted.format > FORMAT:
+        raise UnsupportedRelease(files.run, str(NewerFormat(converted.format)))
     started = complete_start_record(files, started)
     start_folder, *paths = (str(_locate_folder(files, path)) for path in (started.folder, *started.paths))
     return _apply_resubmission(

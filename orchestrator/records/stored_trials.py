@@ -12,7 +12,7 @@ from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.outcomes.outcome_records import TrialUpdate
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.withheld_values import load_spec
-from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.errors import BadInput, JournalDamaged
 from ripieno.orchestrator.records.stored_outcomes import read_trial_updates, warn_of_problems
 from ripieno.orchestrator.records.stored_run_reader import read_run
 from ripieno.orchestrator.records.stored_specs import parse_stored
@@ -95,11 +95,15 @@ class StoredTrials:
 
 
 def read_stored_trials(files: RunFolder) -> StoredTrials:
-    """Open the trials of a search, without importing or unpickling any of its code. Raises JournalDamaged."""
+    """Open the trials of a search, without importing or unpickling any of its code."""
     has_table = (files.results / TRIALS).is_file()
     if not files.journal.is_dir():  # downloaded from MLflow
         return StoredTrials(files, is_partial=not has_table, has_results=has_table)
-    ended = read_end_record(files)
+    try:
+        ended = read_end_record(files)
+    except JournalDamaged as damaged:
+        warn_of_problems(files.run, [f"{damaged.file} is damaged, so it is unknown whether the search has finished"])
+        return StoredTrials(files, is_partial=True, has_results=False)
     is_done = ended is not None and ended.outcome == "done"
     return StoredTrials(files, is_partial=not is_done, has_results=has_table and ended is not None)
 

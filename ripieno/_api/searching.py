@@ -64,10 +64,11 @@ class SearchResult:
         from ripieno.orchestrator.engine.storage.run_lookup import find_run
         from ripieno.orchestrator.engine.storage.uris import require_path
         from ripieno.orchestrator.errors import RunFailed
+        from ripieno.orchestrator.records.run_status import read_status_or_damage
         from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 
         folder = find_run(require_path("state", state), run, "search").resolve()
-        outcome = load_outcome(folder)
+        outcome = read_status_or_damage(folder).outcome if so_far else load_outcome(folder)
         if outcome is not None and outcome.outcome == "done":
             return _read_result(outcome)
         if so_far:
@@ -311,7 +312,7 @@ def _pickle_function(function: Callable[..., Any], name: str, folder: Path) -> s
 def _read_partial_result(folder: Path) -> SearchResult:
     from ripieno.orchestrator.engine.storage.run_folder import RunFolder
     from ripieno.orchestrator.errors import RunFailed
-    from ripieno.orchestrator.records.run_status import read_status
+    from ripieno.orchestrator.records.run_status import read_status_or_damage
     from ripieno.orchestrator.records.stored_trials import read_stored_trials
     from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 
@@ -319,7 +320,7 @@ def _read_partial_result(folder: Path) -> SearchResult:
     best = next((row for row in trials.rows if row.rank == 1), None)
     if best is None or best.value is None:
         raise RunFailed(f"no trial of the search {folder.name} has ended with a value. Wait for one, or resume it")
-    found = read_status(folder, verify_models=False)
+    found = read_status_or_damage(folder)
     outcome = found.outcome
     if outcome is None or found.status == "running":
         ended = sum(row.status != "running" for row in trials.rows)

@@ -5,10 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 from ripieno.cluster.certificates import load_server, load_site
-from ripieno.orchestrator.engine.core.messages import Cause, Event, EventBatch, Joined, Json, Left, Result
+from ripieno.orchestrator.engine.core.messages import Cause, Event, EventBatch, Joined, Left, Result
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.storage.rejected_connection_log import RejectionLog
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.spec import Spec
 from tests.cli.test_commands import ripieno
 from tests.cli.test_run_listing import append
 from tests.support.message_assertions import Mentions
@@ -64,14 +65,15 @@ def test_a_site_that_cannot_join_prints_the_reason_and_exits_with_code_2(tmp_pat
 
 
 def test_site_status_lists_connected_departed_and_missing_sites(tmp_path: Path) -> None:
-    spec: dict[str, Json] = {"task": "a:B", "federate": {"clients": "sites"}, "serve": {"sites": ["a", "b", "c"]}}
+    federate = {"workers": 3, "clients": "sites", "aggregation": "fedavg"}
+    spec = Spec.model_validate({"task": "a:B", "federate": federate, "serve": {"sites": ["a", "b", "c"]}})
     files = RunFolder(tmp_path / "r-1")
     files.path.mkdir()
     files.spec.write_text("{}")
     answer = Result(3, 1, "a", {}, {}, 0.1, 2.0)
     events: list[Event] = [Joined("a"), Joined("b"), answer, Left("b", Cause.LOST_WORKER)]
     batches = [EventBatch(float(number), [event]) for number, event in enumerate(events)]
-    append(files, Started("r-1", spec, "", "", {}, 0, ""), *batches)
+    append(files, Started("r-1", spec.model_dump(mode="json"), "", "", {}, 0, ""), *batches)
     rejections = RejectionLog(files.rejection_log)
     for peer, reason in (("a", "once"), ("192.0.2.7", "it shows no certificate"), ("c", "its certificate is old")):
         rejections(peer, reason)

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from ripieno import SearchResult
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.journal.reader import get_segment_path, list_segments
 from ripieno.orchestrator.engine.outcomes import outcome_log
@@ -25,6 +26,7 @@ from ripieno.orchestrator.records.stored_trials import read_stored_trials
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume
 from ripieno.orchestrator.runs.replay.run_archive import open_bundle, write_bundle
 from ripieno.orchestrator.runs.replay.weight_verification import replay
+from tests.cli.test_commands import ripieno
 from tests.compat.stored_releases import ALL, EIGHTH, FIRST, RELEASES, SECOND
 from tests.support.digits_runs import make_virtual_opener
 
@@ -163,6 +165,22 @@ def test_a_damaged_journal_is_named_and_the_part_before_it_opens(unpack):
     assert len(whole) / 2 < len(batches) < len(whole)
     assert batches[: len(whole) // 2] == whole[: len(whole) // 2]
     assert any(last.name in problem for problem in problems)
+
+
+def test_a_search_with_a_damaged_journal_shows_its_trials_and_the_damage(unpack):
+    files = RunFolder(unpack(EIGHTH, "search-killed") / "search-killed")
+    trials = len(read_copy(files.path)[1])
+    last = get_segment_path(files.journal, list_segments(files.journal)[-1])
+    last.write_bytes(last.read_bytes()[:60] + b"damage" + last.read_bytes()[66:])
+    assert len(SearchResult.load(files.run, so_far=True).trials) == trials
+    code, shown, _ = ripieno("show", files.run, "--json")
+    assert (code, json.loads(shown)["status"], sum(json.loads(shown)["so_far"]["trials"].values())) == (
+        2,
+        "damaged",
+        trials,
+    )
+    assert ripieno("report", files.run)[0] == 0
+    assert last.name in Path("report.html").read_text()
 
 
 @pytest.mark.parametrize("release", [FIRST, EIGHTH])

@@ -1,7 +1,6 @@
 """The outcome log gives readers what the engine's own observers saw, through faults, kills and damage."""
 
 import shutil
-from contextlib import suppress
 from itertools import count
 from types import SimpleNamespace
 
@@ -111,8 +110,8 @@ def test_a_kill_around_a_write_loses_and_repeats_no_outcome(tmp_path, monkeypatc
         if is_last:
             raise Killed
 
-    with monkeypatch.context() as patch, pytest.raises(Killed):
-        patch.setattr(OutcomeLogWriter, "append", append_or_die)
+    monkeypatch.setattr(OutcomeLogWriter, "append", append_or_die)
+    with pytest.raises(Killed):
         start(spec, open_pool=make_virtual_opener(), name="run")
     assert resume(tmp_path / "run", open_pool=make_virtual_opener()).outcome == "done"
     stored, problems = list_stored(tmp_path / "run")
@@ -167,7 +166,10 @@ def test_a_shortened_journal_leaves_all_outcomes_also_in_a_bundle(tmp_path, monk
 
 
 def test_a_backup_has_the_outcomes_of_a_stopped_run(tmp_path):
-    spec, stop = digits_spec(tmp_path / "state").model_copy(update={"storage": str(tmp_path / "storage")}), StopAfter(30)
+    spec, stop = (
+        digits_spec(tmp_path / "state").model_copy(update={"storage": str(tmp_path / "storage")}),
+        StopAfter(30),
+    )
     folder = start(spec, open_pool=make_virtual_opener(), observers=[stop], stop=stop, name="run").folder
     fetch_run(spec.storage, "run", tmp_path / "other")
     assert list_stored(tmp_path / "other" / "run") == list_stored(folder)

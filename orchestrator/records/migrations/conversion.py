@@ -69,7 +69,7 @@ def convert_for_reading(
     journal_id = JournalReader(files.journal, files.run).read_journal_id()
     cached = open_cache() / hash_values(["outcomes", FORMAT, files.path, journal_id, started.started_at])
     began_s = time.monotonic()
-    if has_engine and began_s < _due_s.get(cached, 0.0) and (done := _read_record(cached)):
+    if has_engine and began_s < _due_s.get(cached, 0.0) and (done := read_conversion(cached)):
         return cached, done
     done = _convert(files, started, spec, stored_format, cached)
     _due_s[cached] = began_s + (time.monotonic() - began_s) / MAX_TIME_FRACTION
@@ -124,14 +124,15 @@ def _lock_folder(folder: Path) -> Iterator[None]:
 
 def _read_current(files: RunFolder, folder: Path) -> Conversion | None:
     """Return the record of a conversion, unless an earlier release has continued the run since."""
-    done, parts = _read_record(folder), list_parts(folder)
+    done, parts = read_conversion(folder), list_parts(folder)
     if any(map(is_from_engine, reversed(parts))):
         return done or Conversion()
     is_same = done and parts and (done.last_part, done.journal_end) == (parts[-1].index, _find_journal_end(files))
     return done if is_same else None
 
 
-def _read_record(folder: Path) -> Conversion | None:
+def read_conversion(folder: Path) -> Conversion | None:
+    """Return the record in a log's folder, if it has one that can be read."""
     try:
         return msgspec.json.decode(read_file(folder / FILE), type=Conversion)
     except OSError, msgspec.DecodeError:

@@ -10,7 +10,7 @@ from pathlib import Path
 from markupsafe import Markup
 
 from ripieno.cluster.text_sanitizing import redact, remove_colors
-from ripieno.orchestrator.records.run_status import Run, read_status
+from ripieno.orchestrator.records.run_status import Run, read_status_or_damage
 from ripieno.orchestrator.records.statistics.run_history import read_history
 from ripieno.orchestrator.runs.html_report.html_templates import HERE, encode_script_json, load_templates
 from ripieno.orchestrator.runs.html_report.plotly_figure import convert_chart
@@ -34,7 +34,7 @@ def write_report(title: str, summaries: Mapping[Path, str], file: Path, *, compa
 
     Raises JournalDamaged or OSError. Cost: that of `read_history`, and 5 MB.
     """
-    runs = {folder: read_status(folder, verify_models=False) for folder in summaries}
+    runs = {folder: read_status_or_damage(folder) for folder in summaries}
     followed = {folder: read_history(folder) for folder in summaries}
     histories = {folder: follower.observer for folder, follower in followed.items()}
     parts = []
