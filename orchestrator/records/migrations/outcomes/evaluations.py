@@ -99,6 +99,8 @@ class EvaluationParts:
     def _add_part(self, job: Job, step: int) -> None:
         named = next((split for split in (VALIDATION, TEST) if FINGERPRINT + split in job.metrics), "")
         evaluation = self._open
+        if evaluation and job.metrics["samples"] == PART_SAMPLES > self.samples[evaluation.split] - evaluation.samples:
+            del evaluation.parts[0], evaluation.jobs[:1]  # it was a single part of another evaluation
         if evaluation is None or not self._continues(evaluation, job, step, named):
             evaluation = Evaluation(named or self._infer_split(job), step)
         evaluation.parts.append(job.metrics)

@@ -43,9 +43,7 @@ class Federation(Reader):
         self.version: int = versions.get("number", 0)
         self.traffic = Traffic(start.strategy)
         self._stored = {row.get("round"): row for row in run.read_table("rounds.arrow")}
-        self._evaluations = EvaluationRows(
-            run, versions.get("samples", {}), validates_first=bool(self.section.keep_best)
-        )
+        self._evaluations = EvaluationRows(run, versions.get("samples", {}))
         self._evaluations.parts.continue_from(versions.get("evaluation"))
         self._updates: list[Job] = []
         self._opening: Entry | None = None
@@ -160,7 +158,7 @@ class BufferedFederation(Federation):
             super().request(job)
             return
         job.round = 1
-        is_early = self._newest is not None and job.latest.number < self._newest.arrival.number
+        is_early = self._newest is not None and job.requested.number < self._newest.arrival.number
         self._bases[job.id] = self.version - is_early
 
     def combine(self, job: Job) -> None:

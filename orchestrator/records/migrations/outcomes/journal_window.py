@@ -132,6 +132,11 @@ class Job:
         return self.result.failure is None
 
     @property
+    def requested(self) -> Entry:
+        """The last entry that can have requested the work item."""
+        return self.first_latest or self.latest
+
+    @property
     def is_final(self) -> bool:
         """False for a failed attempt that the engine has repeated, or was about to."""
         failure = self.result.failure
@@ -306,7 +311,7 @@ class JournalWindow:
             job.send_at(freed)
         if earlier is not None:
             earlier.retry = job
-            job.first_latest = earlier.first_latest or earlier.latest
+            job.first_latest = earlier.requested
         if job.id < 0:
             job.kind = PREPARE
         else:

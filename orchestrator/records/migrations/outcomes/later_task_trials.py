@@ -59,6 +59,10 @@ class LaterTaskTrials(Reader):
         self._queue = SegmentQueue(search, next_id.get("next_id", 1), chains)
         self._is_over = state.get("phase") in ("confirm", "test") and not search.autohas
         self._limit = len(list_inherited(search)) + (state.get("steering", {}).get("trials") or search.trials)
+        self._is_followed = True  # the requests so far are known
+        placement = start.core.get("placement", {})
+        self._busy = sum(int(work_id) in self._queue.running for work_id in placement.get("flights", ()))  # workers
+        self._are_open = bool(self._busy)  # enough workers are ready for them to get work
         self._configs: deque[dict[str, Any]] = deque()
         self._reached: dict[float, list[tuple[float, int]]] = {rung: [] for rung in self._pauses.rungs[:-1]}
         self._waiting: dict[float, list[tuple[float, int]]] = {rung: [] for rung in self._reached}
@@ -67,37 +71,34 @@ class LaterTaskTrials(Reader):
                 self._enter_rung(number, *point, waits=trial.status == WAITING and point == trial.points[-1])
 
     def observe(self, entry: Entry) -> None:
-        if self._is_over:
-            return
-        freed = 0
+        attempts = [job for job in entry.arrived if job.id in self._queue.running]
         for job in entry.arrived:
             if job.id >= 0 and ("diverged" in job.metrics or job.result.failure) and job.is_final:
-                freed += self._take(job)
+                self._take(job)
         if self._search.autohas:
             self._begin_selection(entry)
-            return
-        self._configs += (config for config in entry.batch.choices.get("config", ()) if isinstance(config, dict))
-        last_id = max((job.id for job in entry.sent), default=-1)
-        while not self._is_over and (freed > 0 or self._configs or self._queue.next_id <= last_id):
-            following = self.jobs.get(self._queue.next_id)
-            if (
-                following
-                and following.result.attempt == 1
-                and following.sent.number > entry.number
-                and not self._configs
-            ):
-                break
+        elif not self._is_over:
+            self._configs += (config for config in entry.batch.choices.get("config", ()) if isinstance(config, dict))
+            self._busy -= len(attempts)
+            self._request_work(entry)
+
+    def _request_work(self, entry: Entry) -> None:
+        """Request a work item for each free worker, even if earlier ones wait for their next attempt."""
+        workers = entry.workers[0]
+        has_sent = any(job.id > 0 for job in entry.sent)
+        self._are_open = workers > 0 and (self._are_open or has_sent or bool(self._configs))
+        for _ in range(workers - self._busy if self._are_open and self._is_followed else 0):
             if not (self._queue.ready or self._begin_segment(entry)):
                 break
             self._queue.request()
-            freed -= 1
+        self._is_followed &= not self._configs
+        self._busy = min(workers, len(self._queue.running)) if self._are_open else 0
 
-    def _take(self, job: Job) -> bool:
-        """Record a result, and return whether it was a trial's."""
+    def _take(self, job: Job) -> None:
         is_known = job.id in self._queue.running or self._search.autohas
         if not (taken := is_known and self._queue.take(job)):
-            self.unassigned += "train_loss" in job.metrics
-            return False
+            self.unassigned += "train_loss" in job.metrics and not self._is_over
+            return
         segment, epochs, is_over = taken
         trial = self._table.trials[segment.key]
         trial.seconds += job.result.computed_s
@@ -108,7 +109,6 @@ class LaterTaskTrials(Reader):
             trial.final = {k[6:]: v for k, v in job.metrics.items() if k.startswith("final.") and isfinite(v)}
         if is_over:
             self._end_segment(segment, job, value)
-        return True
 
     def _end_segment(self, segment: Segment, job: Job, value: float | None) -> None:
         search, trial, failure = self._search, self._table.trials[segment.key], job.result.failure
@@ -137,6 +137,7 @@ class LaterTaskTrials(Reader):
         """Queue the segment that the searcher chose next. Return False if there is none, or if it is unknown."""
         trials, rungs, method = self._table.trials, self._pauses.rungs, self._search.method.name
         if method != "asha" and method not in FULL_BUDGET_METHODS:
+            self._is_followed = False
             return False
         for rung, end in reversed([*pairwise(rungs)]):
             waiting, reached = self._waiting[rung], self._reached[rung]
@@ -147,7 +148,7 @@ class LaterTaskTrials(Reader):
                 return True
         stored = self.start.parts[0].get("configs", ()) if self.start.parts else ()
         is_unjournaled = not self.run.layout.journals_configs and len(trials) < self._limit
-        if self._configs or len(trials) < len(stored) or (is_unjournaled and self._queue.next_id in self.jobs):
+        if self._configs or len(trials) < len(stored) or is_unjournaled:
             config = self._configs.popleft() if self._configs else next(iter(stored[len(trials) :]), None)
             self._table.unknown |= {len(trials)} if config is None else set()
             self._queue.ready.append(Segment(len(trials), rungs[0]))

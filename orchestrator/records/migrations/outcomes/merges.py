@@ -9,6 +9,7 @@ from typing import Any
 from ripieno.orchestrator.engine.core.messages import Counts, Late, Row
 from ripieno.orchestrator.records.migrations.outcomes.evaluations import (
     EVALUATE,
+    PART_SAMPLES,
     VALIDATION,
     Evaluation,
     EvaluationParts,
@@ -89,12 +90,18 @@ class Merge(Candidates):
         self._sources_left = len(self._sources) - sources.get("judged", 0)
         self._guessed: list[Mapping[str, float]] = []
         self._first_evaluation_id = inf
+        self._has_soup = SOUP in str(run.spec.merge.method)
         self._built = 0  # the models that were merged before any evaluation, and are not evaluated yet
 
     def request(self, job: Job) -> None:
         super().request(job)
         if job.kind == EVALUATE:
             self._first_evaluation_id = min(self._first_evaluation_id, job.id)
+
+    @property
+    def _may_be_mixed(self) -> bool:
+        """True if the parts of a soup's evaluations take turns, so that only a stored model can confirm their sum."""
+        return self._has_soup and self.parts.samples.get(VALIDATION, 0) > PART_SAMPLES
 
     def take_model(self, job: Job) -> None:
         self._built += not job.metrics.keys() & {"diverged", "train_samples"} and job.id < self._first_evaluation_id
@@ -120,7 +127,7 @@ class Merge(Candidates):
                 self._count_soup()
         elif is_next_soup:
             self._count_soup()
-        elif job.arrival.number > self.run.newest.batches:
+        elif job.arrival.number > self.run.newest.batches and not self._may_be_mixed:
             self.done += 1
         else:
             self._guessed.append(metrics)

@@ -6,7 +6,9 @@ A finished search has stored the rows of its updates. For any other, the rewards
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import groupby
 from math import exp, isfinite, nan
+from operator import attrgetter
 from statistics import fmean, pstdev
 
 from ripieno.orchestrator.engine.core.messages import WORKER, ClosedRound, Counts, Row
@@ -20,7 +22,7 @@ from ripieno.orchestrator.records.migrations.outcomes.journal_window import Entr
 from ripieno.orchestrator.records.migrations.outcomes.old_run import OldRun, OldSnapshot
 from ripieno.orchestrator.records.migrations.outcomes.task_segments import Segment, SegmentQueue, read_value
 from ripieno.orchestrator.records.migrations.outcomes.training import Steps
-from ripieno.orchestrator.records.migrations.outcomes.trial_table import Trial, get_selection, to_score
+from ripieno.orchestrator.records.migrations.outcomes.trial_table import WORST, Trial, get_selection, to_score
 
 MAX_EXPONENT = 30.0
 
@@ -101,15 +103,13 @@ class PolicyRows:
                 self._add_choice(job)
 
     def _add_choice(self, job: Job) -> None:
-        selection = get_selection(self._run.newest)
-        if self._left or selection.get("chosen", -1) < 0:
+        if self._left:
             return
-        runs = selection["confirmation"]["runs"]
-        candidate = runs[selection["chosen"]]["candidate"]
-        scores = [run["score"] for run in runs if run["candidate"] == candidate]
+        groups = [[run.score for run in runs] for _, runs in groupby(self._trials.values(), key=attrgetter("config"))]
+        means = [WORST if WORST in scores else sum(scores) / len(scores) for scores in groups]
         name = self._run.layout.chosen_prefix + self._search.metric
-        value = to_score(sum(scores) / len(scores), self._search.direction)
-        job.add_row(Row(self.offset + self._steps, {"chosen": float(candidate), name: value}))
+        metrics = {"chosen": float(means.index(max(means))), name: to_score(max(means), self._search.direction)}
+        job.add_row(Row(self.offset + self._steps, metrics))
 
 
 class ShortRuns(Reader):

@@ -36,6 +36,7 @@ from ripieno.orchestrator.records.migrations.outcomes.trial_table import (
     load_table,
     to_score,
 )
+from ripieno.orchestrator.spec import Search
 
 
 class TaskSearch(Reader):
@@ -56,6 +57,7 @@ class TaskSearch(Reader):
         state, table = start.strategy, load_table(start, self._search)
         self._evaluations = EvaluationRows(run, state.get("samples", {}))
         self._steps: int = state.get("steps", 0)
+        self._spent = {name: state.get(name, 0.0) for name in ("began_s", "now_s", "batches", "computed_s")}
         self._results = self._steps  # in request order
         self._epochs: float = state.get("epochs", 0.0)
         self._best = max((kept.score for kept in table.rank_checkpoints().values()), default=WORST)
@@ -71,6 +73,7 @@ class TaskSearch(Reader):
         is_over = not any(trial.status in (RUNNING, WAITING) for trial in trials.values())
         self._ended_s = max((time_s for time_s, _ in self._last), default=inf) if is_over else inf
         self._matched: dict[int, tuple[int, float, float]] = {}  # by work id: the trial, its epochs, and those added
+        self._is_followed = True  # each result after the newest snapshot has a known trial
         self._confirmation: SegmentQueue | None = None
         self._runs = self._finished_runs = self._last_id = 0
         if state.get("phase") == "confirm":
@@ -90,6 +93,7 @@ class TaskSearch(Reader):
         parts = self._evaluations.parts
         if job.kind == "init":
             parts.samples = read_split_sizes(job.metrics)
+            self._spent["began_s"] = job.result.received_s
         elif job.kind == "trial" and job.result.received_s <= self._ended_s and job.is_final:
             self._last_id = job.id
             self._match(job)
@@ -99,7 +103,7 @@ class TaskSearch(Reader):
 
     def _match(self, job: Job) -> None:
         """Find the trial of a result. A trial's last result is known by its time."""
-        while self._unstarted and self._trials[self._unstarted[-1]].began_s <= job.latest.now_s:
+        while self._unstarted and self._trials[self._unstarted[-1]].began_s <= job.requested.now_s:
             self._await_value(self._unstarted.pop())
         value = read_value(job, self._search)
         number = self._last.get((job.result.received_s, job.result.worker))
@@ -110,14 +114,15 @@ class TaskSearch(Reader):
         if number is None:
             return
         points, seen = self._trials[number].points, self._seen[number]
-        before = points[seen - 1][0] if seen else 0.0
+        epochs = before = points[seen - 1][0] if seen else 0.0
         if number in options:
             options.remove(number)
             self._seen[number] += 1
             self._await_value(number)
-        epochs = points[seen][0] if self._seen[number] > seen else before
+            epochs = points[seen][0]
+        planned = min(self._find_pause(number, before) - before, self._search.validate_every)
         self._freed[number] = job.arrival.number
-        self._matched[job.id] = number, epochs, min(epochs - before, self._search.validate_every)
+        self._matched[job.id] = number, epochs, planned if job.succeeded else 0.0
 
     def _await_value(self, number: int) -> None:
         if self._seen[number] < len(points := self._trials[number].points):
@@ -126,16 +131,20 @@ class TaskSearch(Reader):
     def _can_have(self, number: int, job: Job) -> bool:
         trial = self._trials[number]
         has_more = self._seen[number] + 1 < len(trial.points) or trial.status not in (DONE, STOPPED, WAITING)
-        return has_more and job.result.received_s < trial.ended_s and self._freed.get(number, 0) <= job.latest.number
+        return has_more and job.result.received_s < trial.ended_s and self._freed.get(number, 0) <= job.requested.number
 
-    def _rank_option(self, number: int, job: Job) -> tuple[bool, int, int]:
-        """Prefer a trial that had to be requested by now, as its segment was under way or it had just begun."""
-        seen = self._seen[number]
-        is_paused = seen > 0 and self._is_pause(number, self._trials[number].points[seen - 1][0])
-        return is_paused, self._freed.get(number, job.latest.number), number
+    def _rank_option(self, number: int, job: Job) -> tuple[int, int, int]:
+        """Return a sort key in the order of requests: segments under way, then new trials that are due, then others."""
+        trial, seen = self._trials[number], self._seen[number]
+        if not seen:
+            return 1 if trial.began_s < job.requested.now_s or number - 1 in self._freed else 3, 0, number
+        return 2 * self._is_pause(number, trial.points[seen - 1][0]), self._freed.get(number, 0), number
+
+    def _find_pause(self, number: int, epochs: float) -> float:
+        return self._pauses.find_next(epochs, self._brackets[number] if number < len(self._brackets) else 0)
 
     def _is_pause(self, number: int, epochs: float) -> bool:
-        return self._pauses.is_pause(epochs, self._brackets[number] if number < len(self._brackets) else 0)
+        return isclose(self._find_pause(number, epochs * (1 - 1e-6)), epochs)
 
     def observe(self, entry: Entry) -> None:
         results = [job for job in self.list_told(entry) if job.kind == "trial" and job.is_final]
@@ -154,6 +163,7 @@ class TaskSearch(Reader):
 
     def _take(self, job: Job) -> dict[str, float]:
         self._steps += 1
+        self._spent["now_s"] = max(self._spent["now_s"], job.result.received_s)
         value = read_value(job, self._search)
         metrics = select_hook_metrics(job.metrics) | ({} if value is None else {f"trial_{self._search.metric}": value})
         if self._confirmation is not None and (taken := self._confirmation.take(job)):
@@ -162,10 +172,14 @@ class TaskSearch(Reader):
             self._finished_runs += is_over
             return {"trial_epochs": segment.at, **metrics}
         if job.id not in self._matched:
+            self._is_followed &= job.arrival.number <= self.run.newest.batches
             return metrics
         number, epochs, added = self._matched.pop(job.id)
         self._epochs += added
         self._paused.discard(number)
+        batch_size = self._trials[number].config.get("batch_size", self._search.batch_size)
+        self._spent["batches"] += job.metrics.get("samples", 0.0) / batch_size
+        self._spent["computed_s"] += job.result.computed_s
         if value is None or "weights" not in job.result.outputs or self._is_pause(number, epochs):
             self._judged.add(number)
             if value is not None and not isclose(epochs, self._search.epochs):
@@ -175,8 +189,14 @@ class TaskSearch(Reader):
         return {"trial_epochs": epochs, **metrics}
 
     def _describe_progress(self) -> dict[str, float]:
+        if not self._is_followed:
+            return {}
         judged = len(self._judged) + self._finished_runs * self.run.layout.counts_retraining
         metrics = {"trials": float(judged), "epochs": self._epochs}
+        spent, gpus = self._spent, self.run.spec.resources.per_worker.gpu
+        metrics |= _measure_budget(
+            self._search, spent["now_s"] - spent["began_s"], spent["batches"], spent["computed_s"] * gpus
+        )
         if self._runs:
             metrics["confirmation_runs"] = float(self._finished_runs)
         if self._pauses.stops_early:
@@ -230,6 +250,7 @@ class ObjectiveSearch(Reader):
         self._totals = {name: float(state.get(field, 0)) for name, field in fields.items()}
         earlier = filter(is_usable, load_table(start, self._search).trials.values())
         self._best = min(earlier, key=get_rank_key, default=None)
+        self._began_s = trials[len(inherited)].began_s if len(inherited) in trials else 0.0
         self._latest: tuple[Entry, Row] | None = None
 
     def classify(self, job: Job) -> None:
@@ -249,6 +270,8 @@ class ObjectiveSearch(Reader):
                 self._best = trial
         if ended:
             best = self._name_value("best", self._best) if self._best else {}
+            if not (self._search.budget_steps or self._search.budget_gpu_s):  # running trials add to those
+                best |= _measure_budget(self._search, max(time_s for time_s, _ in times) - self._began_s, 0.0, 0.0)
             self._latest = entry, Row(int(self._totals["trials"]), {**self._totals, **latest, **best}, frequent=True)
             entry.add_row(self._latest[1])
         self.follow_open_round(entry, 0)
@@ -263,3 +286,10 @@ class ObjectiveSearch(Reader):
     def _name_value(self, prefix: str, trial: Trial) -> dict[str, float]:
         value = to_score(trial.score, self._search.direction)
         return {f"{prefix}_{self._search.metric}": value} if trial.score > WORST else {}
+
+
+def _measure_budget(search: Search, seconds: float, steps: float, gpu_s: float) -> dict[str, float]:
+    """Return the percentage of its budget that a search has used, if it has one."""
+    budgets = (seconds, search.budget_s), (steps, search.budget_steps), (gpu_s, search.budget_gpu_s)
+    share = max((used / budget for used, budget in budgets if budget), default=0.0)
+    return {"budget_used": min(100.0, round(100 * share, 1))} if share else {}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
-from math import ceil, inf, isclose, isfinite
+from math import ceil, inf, isfinite
 from typing import Any
 
 import msgspec
@@ -89,11 +89,11 @@ class Pauses:
                 rungs.append(budget)
             self.rungs = [*dict.fromkeys(map(self._round, (*rungs, self._epochs)))]
 
-    def is_pause(self, epochs: float, bracket: int = 0) -> bool:
-        """Return whether a segment ends here. A trial in a later bracket of Hyperband skips the first rungs."""
-        turns = epochs / self._interval
-        is_turn = turns > 0 and isclose(turns, round(turns))
-        return is_turn or any(isclose(epochs, rung) for rung in self.rungs[min(bracket, len(self.rungs) - 1) :])
+    def find_next(self, epochs: float, bracket: int = 0) -> float:
+        """Return the first pause after these epochs. A trial in a later bracket of Hyperband skips the first rungs."""
+        turn = (epochs * (1 + CLOSE) // self._interval + 1) * self._interval
+        rungs = self.rungs[min(bracket, len(self.rungs) - 1) :]
+        return min([turn, *(rung for rung in rungs if rung > epochs * (1 + CLOSE))])
 
     def _round(self, epochs: float) -> float:
         return float(max(1, ceil(epochs - CLOSE))) if self._is_whole else epochs

@@ -6,7 +6,8 @@ were counted, and the others were late.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import count, pairwise, takewhile
 from math import inf, isclose
 from operator import attrgetter
@@ -67,6 +68,8 @@ class Steps(Reader):
         self._last_id = -1  # of the members' latest steps
         self._late_step = -inf
         self._resumes = 0
+        self._members = 0  # of the latest step or lease
+        self.is_batch_fixed = False
         self._used_results = {
             step: used for snapshot in run.list_snapshots() for step, used in _list_used_results(snapshot)
         }
@@ -129,24 +132,37 @@ class Steps(Reader):
     def _aggregate(self, job: Job) -> None:
         job.params["gradients"] = [gradient.id for gradient in self._close_round(job, job)]
 
-    def _close_round(self, following: Job, stepped: Job, lost: Sequence[str] = ()) -> Sequence[Job]:
-        """Count a round's gradients. `following` is the first job that was requested once it had enough."""
+    def _close_round(
+        self, following: Job, stepped: Job, workers: Container[str] | None = None, *, are_named: bool = False
+    ) -> Sequence[Job]:
+        """Count a round's gradients. `following` is the first job that was requested once it had enough.
+
+        Args:
+            workers: If given, the step has used only gradients of these. With `are_named`, it has used all of theirs.
+        """
         gradients, self.gradients = self.gradients, []
         usable = sorted((job for job in gradients if job.succeeded), key=attrgetter("order"))
-        counted = []
+        counted = (
+            usable if self.is_batch_fixed else [j for j in usable if workers is None or j.result.worker in workers]
+        )
         self.is_guessed = False
-        if usable:
-            met, wait_for = self._find_quorum_entry(gradients, following, stepped)
-            counted = [job for job in usable if job.arrival.number <= met.number]
-            met.counted += counted
-            self.met = met
-            present, absent = usable[0].arrival.workers
-            opened_s = min(job.sent.now_s for job in gradients)
-            sizes = wait_for or len(counted), present + absent, present, len(counted)
-            closed = ClosedRound(self.step + 1, opened_s, met.now_s, stepped.arrival.now_s, *sizes)
-            stepped.arrival.actions.closed.append(closed)
+        if counted:
+            self.met, wait_for = counted[-1].arrival, 0
+            if not (are_named or self.is_batch_fixed):
+                self.met, wait_for = self._find_quorum_entry(gradients, following, stepped)
+            counted = [job for job in counted if job.arrival.number <= self.met.number]
+            self.met.counted += counted
+            stepped.arrival.actions.closed.append(self._describe_round(gradients, self.met, stepped.arrival, wait_for))
         self._late_step = self.step if len(counted) < len(gradients) else self._late_step
-        return self.end_step([job for job in counted if job.result.worker not in lost], stepped)
+        return self.end_step(counted, stepped)
+
+    def _describe_round(self, gradients: Sequence[Job], met: Entry, closed: Entry, wait_for: int) -> ClosedRound:
+        arrived = len({*gradients} & {*met.counted})
+        present, absent = met.workers
+        if self.is_batch_fixed:
+            present, absent = arrived, 0
+        times_s = min(job.sent.now_s for job in gradients), met.now_s, closed.now_s
+        return ClosedRound(self.step + 1, *times_s, wait_for or arrived, present + absent, present, arrived)
 
     def end_step(self, counted: Sequence[Job], stepped: Job) -> Sequence[Job]:
         self.step += 1
@@ -158,7 +174,7 @@ class Steps(Reader):
     def _find_quorum_entry(self, gradients: Sequence[Job], following: Job, stepped: Job) -> tuple[Entry, int]:
         """Return the entry that met the quorum, and the number of gradients that it waited for, or 0."""
         usable = sorted((job for job in gradients if job.succeeded), key=attrgetter("order"))
-        latest = max(following.first_latest or following.latest, usable[0].arrival, key=attrgetter("number"))
+        latest = max(following.requested, usable[0].arrival, key=attrgetter("number"))
         arrived = [job for job in usable if job.arrival.number <= latest.number]
         entries = [*dict.fromkeys(job.arrival for job in arrived)]
         decisions: list[Any] = [decision for entry in entries for decision in entry.batch.choices.get("quorum", ())]
@@ -191,9 +207,9 @@ class Steps(Reader):
         elif "shard" in job.result.outputs:
             if all(other.succeeded for other in (*self._list_batch(job, -1), *self._list_batch(job, 1))):
                 self._saved_step = self.step
-        elif not any(name.startswith("machine.") for name in job.metrics):
+        elif job.succeeded:
             self._control.append(job)
-        if not self.gradients and (job.result.outputs.keys() & {"weights", "average"} or not self.step):
+        if not self.gradients and (job.kind == "load" or job.result.outputs.keys() & {"weights", "average"}):
             self._opening = None
 
     def _reload(self, job: Job) -> None:
@@ -221,23 +237,32 @@ class Steps(Reader):
             yield other
 
     def _step_replicas(self, first: Job) -> None:
-        members = [*self._list_batch(first, 1)]
+        members = sorted({*self._list_batch(first, -1), *self._list_batch(first, 1)}, key=attrgetter("id"))
         self._last_id = members[-1].id
         self._has_replicas = True
         if self._repeats:
             self._repeats -= 1
             return
-        asked = min((job.arrival.number for job in self.gradients if job.succeeded), default=0)
-        control = [job for job in self._control if job.latest.number >= asked and job.id < first.id]
-        reduces = control[-len(members) :]
-        for job in reduces:
+        workers = {member.result.worker for member in members}
+        if self._is_cut(members):
+            return
+        sums = [*{job.result.worker: job for job in self._control if job.result.worker in workers}.values()]
+        for job in sums:
             job.kind, job.params = "reduce", {"own": []}
-        failed = [job.result for job in control[: -len(members)] if job.result.failure]
-        lost = [result.worker for result in failed if result.failure and result.failure.cause not in BYSTANDER_CAUSES]
-        stepped = find_last(members)
-        if not stepped.succeeded:
-            stepped = Job(first.result, first.role, stepped.arrival, stepped.position, first.latest, first.sent, None)
-        self._close_round(min(control[:1] + reduces, key=lambda job: job.latest.number, default=first), stepped, lost)
+        # A sum names the gradients that its member has added. Without that, only those of lost members are known.
+        summing = {job.result.worker for job in sums if any(name.startswith("norm2.") for name in job.metrics)}
+        last = find_last(members)
+        stepped = last if last.succeeded else replace(first, arrival=last.arrival, position=last.position)
+        following = min(sums, key=lambda job: job.latest.number, default=first)
+        self._close_round(following, stepped, summing or workers, are_named=bool(summing))
+
+    def _is_cut(self, members: Sequence[Job]) -> bool:
+        """Return whether the journal ends before all members have answered."""
+        has_neighbors = {members[0].id - 1, members[-1].id + 1} <= self.jobs.keys()
+        expected = members[-1].metrics.get("members", self._members)
+        is_cut = not has_neighbors and len(members) < expected
+        self._members = self._members if is_cut else len(members)
+        return is_cut
 
 
 class Training(Steps):
@@ -247,6 +272,7 @@ class Training(Steps):
         super().__init__(run, start, start.strategy)
         assert run.spec.train is not None
         self._train = run.spec.train
+        self.is_batch_fixed = bool(self._train.fixed_gradients)
         self._metrics = StepMetrics(self._train, start.strategy)
         has_best = bool(self._train.early_stopping or self._train.checkpoints.best)
         self._evaluations = EvaluationRows(run, start.strategy.get("samples", {}), validates_first=has_best)
@@ -254,16 +280,14 @@ class Training(Steps):
         self._unsent: dict[str, Job] = {}  # with overlap, each worker's latest local steps
         self._sent: list[Job] = []
         self._round = start.strategy.get("ahead", {}).get("round", 1)
-        self._sending: dict[str, Job] = {}
         self._positions = dict(self._list_positions())
         self._lease_id = -1
-        self._members = 0  # of the latest lease
         self._lease_end = 0, 0  # its last entry, and the step before it
         self._lease_start: Entry | None = None  # of a lease whose report is still to come
 
     def find_quorum(self, asked: int) -> int:
         quorum = self._train.quorum
-        if self._train.fixed_gradients or quorum.name == "full":
+        if quorum.name == "full":
             return asked
         return min(int(quorum.options.model_dump()["k"]), asked) if quorum.name == "static" else 0
 
@@ -326,10 +350,8 @@ class Training(Steps):
         self._lease_id = members[-1].id
         self._has_replicas = True
         self._resumes = job.latest.resumes
-        is_cut = not {job.id - 1, self._lease_id + 1} <= self.jobs.keys()  # by the journal's end
-        if is_cut and len(members) < self._members:
+        if self._is_cut(members):
             return
-        self._members = len(members)
         last = find_last(members)
         reported = [member.result.report for member in members if member.result.report]
         granted = min((member.latest for member in members), key=attrgetter("number"))
@@ -352,27 +374,18 @@ class Training(Steps):
         if job.kind == GRADIENTS[1]:
             job.round = self._round
             self._unsent[job.result.worker] = job
-        elif job.kind == "send":
+        elif job.kind == "send" and (steps := self._unsent.pop(job.result.worker, None)):
             self._metrics.traffic.add([job.metrics])
-            if not self._sent:
-                self._close_overlapped(job)
-            self._sent += filter(None, [self._sending.pop(job.result.worker, None)])
+            self._round += not self._sent
+            self._sent.append(steps)
         elif job.kind == "aggregate":
             job.round = self.step + 1
+            if self._sent:
+                met = find_last(self._sent).arrival
+                met.counted += self._sent
+                met.actions.closed.append(self._describe_round(self._sent, met, met, 0))
             job.params["gradients"] = [gradient.id for gradient in self.end_step(self._sent, job)]
             self._sent = []
-
-    def _close_overlapped(self, first_send: Job) -> None:
-        senders = [send.result.worker for send in self._list_batch(first_send, 1)]
-        self._sending = {worker: self._unsent.pop(worker) for worker in senders if worker in self._unsent}
-        self._round += 1
-        if counted := sorted(self._sending.values(), key=attrgetter("order")):
-            met = counted[-1].arrival
-            met.counted += counted
-            present, absent = met.workers
-            opened_s = min(job.sent.now_s for job in counted)
-            sizes = len(counted), present + absent, present, len(counted)
-            met.actions.closed.append(ClosedRound(self._round - 1, opened_s, met.now_s, met.now_s, *sizes))
 
 
 def _list_used_results(snapshot: OldSnapshot) -> Iterator[tuple[int, int]]:

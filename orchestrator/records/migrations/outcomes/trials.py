@@ -50,6 +50,10 @@ def recover_trials(run: OldRun, search: Search) -> TrialUpdate:
             run.note_missing(
                 f"{reader.unassigned} results after the newest snapshot cannot be assigned to their trials"
             )
+        for number in sorted(table.unknown, reverse=True):  # without a result either, nothing is known of them
+            if not table.trials[number].ended_s and number == len(table.trials) - 1:
+                table.unknown.remove(number)
+                del table.trials[number]
         if table.unknown:
             run.note_missing(
                 f"the configurations of {len(table.unknown)} trials after the newest snapshot were not stored"
