@@ -558,7 +558,12 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "search_reading": Table(
         "search_reading", "search_reading",
-        {"Trials": "trials", "Reports each": "reports", "`show`, s": "show, s", "`resume`, s": "resume, s"},
+        {"Trials": "trials", "Reports each": "reports", "`show`, s": "show, s", "Its start-up, s": "start-up, s",
+         "`resume`, s": "resume, s"},
+    ),
+    "outcome_log": Table(
+        "outcome_log", "outcome_log",
+        {"Run": "run", "Steps": "steps", "Time, %": "time, %", "Log, kB": "log, kB", "Added disk space, %": "disk, %"},
     ),
     "tracking_lag": Table(
         "tracking --part lag", "tracking_lag",

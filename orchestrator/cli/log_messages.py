@@ -79,7 +79,6 @@ SENTENCES = {
     "other_machine": "the machine has changed from {before} to {now}",
     "other_code": "Ripieno's code has changed from {before} to {now}",
     "resumed_from_snapshot": "other Ripieno code wrote the run, so it continues from its newest snapshot",
-    "outcomes_incomplete": "part of run {run} cannot be read",
     "task_changed": "the task's files have changed ({files})",
     "working_directory_gone": "the run's working directory {folder} no longer exists",
     # runs from scripts

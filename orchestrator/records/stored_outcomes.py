@@ -142,7 +142,7 @@ def read_decisions(folder: Path) -> Iterator[DecisionRecord | ClosedRound]:
 
 def warn_of_problems(run: str, problems: list[str]) -> None:
     for problem in problems:
-        Warn.RECOVERED.emit("outcomes_incomplete", run=run, reason=problem)
+        Warn.RECOVERED.log("warning: part of run %s is left out: %s", run, problem)
 
 
 def _count_stored_batches(run: RecordedRun, located: OutcomeFolder) -> int:

@@ -5,7 +5,6 @@ from itertools import count
 from types import SimpleNamespace
 
 import pytest
-from structlog.testing import capture_logs
 
 from ripieno.orchestrator.engine.core.messages import ClosedRound, DecisionRecord
 from ripieno.orchestrator.engine.journal.reader import list_segments
@@ -129,7 +128,7 @@ def test_outcomes_that_the_journal_has_lost_are_superseded(tmp_path):
 
 
 @pytest.mark.parametrize("fault", ["flipped", "cut", "deleted", "last deleted"])
-def test_damage_is_named_and_the_rest_is_read(tmp_path, fault):
+def test_damage_is_named_and_the_rest_is_read(tmp_path, caplog, fault):
     folder = start(digits_spec(tmp_path), open_pool=make_virtual_opener()).folder
     whole, parts = list_stored(folder)[0], list_parts(RunFolder(folder).outcomes)
     part, following = (parts[-1], None) if fault == "last deleted" else parts[2:4]
@@ -142,9 +141,8 @@ def test_damage_is_named_and_the_rest_is_read(tmp_path, fault):
     assert stored == whole[: part.after] + (whole[following.after :] if following else [])
     assert problems
     assert read_history(folder).problems == problems
-    with capture_logs() as logs:
-        list(read_decisions(folder))
-    assert [line["reason"] for line in logs] == problems
+    list(read_decisions(folder))
+    assert [record.args[-1] for record in caplog.records] == problems
 
 
 def test_a_shortened_journal_leaves_all_outcomes_also_in_a_bundle(tmp_path, monkeypatch):
