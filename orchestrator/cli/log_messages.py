@@ -78,7 +78,8 @@ SENTENCES = {
     "other_device": "the device has changed from {before} to {now}",
     "other_machine": "the machine has changed from {before} to {now}",
     "other_code": "Ripieno's code has changed from {before} to {now}",
-    "resumed_from_snapshot": "other Ripieno code wrote the run, so it continues from its newest snapshot",
+    "resumed_from_snapshot": "other Ripieno code wrote the run, so it continues from its newest snapshot. That "
+    "repeats {results} results, which took {repeated_s} s and closed {steps} steps or rounds",
     "task_changed": "the task's files have changed ({files})",
     "working_directory_gone": "the run's working directory {folder} no longer exists",
     # runs from scripts

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
@@ -74,8 +74,8 @@ def save_resubmission(files: RunFolder, new: Resubmission) -> None:
     write_durably(files.resubmission, [msgspec.json.encode(msgspec.structs.replace(new, **hidden))])
 
 
-def read_run(folder: Path) -> RecordedRun:
-    """Open a run's journal for reading, without locking it.
+def read_run(folder: Path, parse: Callable[[object], Spec] = parse_stored) -> RecordedRun:
+    """Open a run's journal for reading, without locking it. `parse` makes a spec of the stored one.
 
     Raises:
         JournalDamaged: The first record is missing or unreadable, or has a spec that this version cannot parse.
@@ -90,7 +90,7 @@ def read_run(folder: Path) -> RecordedRun:
         )
     started = started._replace(spec=insert_values(started.spec, load_withheld(files)))
     try:
-        spec = parse_stored(started.spec)
+        spec = parse(started.spec)
         _ = spec.verb  # raises if the spec has no verb
     except NewerFormat as newer:
         raise UnsupportedRelease(files.run, str(newer)) from None

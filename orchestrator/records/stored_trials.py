@@ -89,7 +89,7 @@ class StoredTrials:
     def _read(self) -> tuple[TrialUpdate, list[str]]:
         if JournalReader(self.files.journal, self.files.run).started() is None:
             return TrialUpdate(), []
-        trials, problems = read_trial_updates(read_run(self.files.path))
+        trials, problems = read_trial_updates(read_run(self.files.path, _parse_search))
         warn_of_problems(self.files.run, problems)
         return trials, problems
 
@@ -110,7 +110,10 @@ def read_stored_trials(files: RunFolder) -> StoredTrials:
 
 def read_search_spec(files: RunFolder) -> Spec:
     """Read a run's spec. A searcher that is not installed here is left out. Raises OSError or ValueError."""
-    stored = load_spec(files.spec)
+    return _parse_search(load_spec(files.spec))
+
+
+def _parse_search(stored: object) -> Spec:
     try:
         return parse_stored(stored)
     except ValueError:

@@ -3,6 +3,7 @@
 import json
 import shutil
 import sys
+from contextlib import closing
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -19,6 +20,9 @@ import ripieno
 from ripieno import SearchResult, tune
 from ripieno.errors import BadInput, RunFailed
 from ripieno.orchestrator.cli.run_inspection_commands import show
+from ripieno.orchestrator.engine.journal.file_journal import SegmentWriter
+from ripieno.orchestrator.engine.journal.reader import JournalReader, get_segment_path
+from ripieno.orchestrator.engine.journal.record_serialization import encode
 from ripieno.orchestrator.engine.outcomes import outcome_log
 from ripieno.orchestrator.engine.outcomes.outcome_log import list_parts
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
@@ -129,7 +133,7 @@ def test_a_running_search_is_shown_read_and_merged(capsys, monkeypatch):
     assert (result.is_partial, result.best_config) == (False, {"width": 9})
 
 
-@pytest.mark.parametrize("fault", ["torn", *soak_only("no plug-in")])
+@pytest.mark.parametrize("fault", ["torn", "no plug-in"])
 def test_a_killed_search_is_read(fault, monkeypatch):
     monkeypatch.setattr(outcome_log, "PART_BYTES", 1000)
     start_and_kill(make_spec(keep_journal="since_snapshot", times={"snapshot_s": 0.001}))
@@ -138,7 +142,10 @@ def test_a_killed_search_is_read(fault, monkeypatch):
         last.write_bytes(last.read_bytes() + b"\x30\0\0\0\x12")
     else:
         FILES.spec.write_text(FILES.spec.read_text().replace('"random"', '"uninstalled"'))
-        monkeypatch.delattr("ripieno.orchestrator.runs.replay.journal_replay.build_core")
+        journal = JournalReader(FILES.journal)
+        started, header = journal.started(), journal.header(1)
+        with closing(SegmentWriter(get_segment_path(FILES.journal, 1), header)) as first:
+            first.append(encode(started._replace(spec=json.loads(FILES.spec.read_text()))))
     check_three_trials()
 
 

@@ -14,10 +14,11 @@ import msgspec
 from ripieno.orchestrator.engine.journal.records import Ended
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.safe_file_writes import read_file, write_durably
-from ripieno.orchestrator.errors import JournalDamaged
+from ripieno.orchestrator.errors import JournalDamaged, UnsupportedRelease
 from ripieno.orchestrator.records.migrations.first_release import complete_unsealed_outcome
 from ripieno.orchestrator.records.summary.model_hash_verification import hash_journal_end, read_end_record
 from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.records.trial_table_rows import TRIALS
 
 SEAL = "seal"
 """JSON key of two SHA-256 checksums: one of the outcome's fields, one of the journal end that they describe."""
@@ -76,13 +77,17 @@ def load_outcome_at(folder: Path, ended: Ended | None) -> Outcome | None:
 
 
 def _complete_tags(outcome: Outcome) -> Outcome:
-    """Add the tags that the conversion of a search has recovered, if it names a choice but not that trial."""
-    if "ripieno.chosen" not in outcome.tags or "ripieno.chosen_trial" in outcome.tags:
+    """Add the tags that the conversion of a finished search has recovered, if it does not name its chosen trial."""
+    files = RunFolder(outcome.folder)
+    if outcome.outcome != "done" or "ripieno.chosen_trial" in outcome.tags or not (files.results / TRIALS).exists():
         return outcome
     from ripieno.orchestrator.records.stored_outcomes import locate_outcomes  # deferred: imports pydantic
     from ripieno.orchestrator.records.stored_run_reader import read_run
 
-    return replace(outcome, tags={**locate_outcomes(read_run(outcome.folder)).conversion.tags, **outcome.tags})
+    try:
+        return replace(outcome, tags={**locate_outcomes(read_run(files.path)).conversion.tags, **outcome.tags})
+    except JournalDamaged, UnsupportedRelease:  # the commands that need the run's spec report that
+        return outcome
 
 
 def _relocate(outcome: Outcome, folder: Path) -> Outcome:

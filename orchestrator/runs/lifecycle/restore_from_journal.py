@@ -32,7 +32,6 @@ from ripieno.orchestrator.runs.replay.journal_replay import (
 from ripieno.orchestrator.runs.replay.lost_tensor_recomputation import Recomputation
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.runtime.workers.worker_process_setup import GPU
-from ripieno.orchestrator.text_formatting import format_duration
 from ripieno.orchestrator.tracking import Tracker
 from ripieno.trainers.tasks.source_code_hashes import find_changed_sources
 
@@ -129,9 +128,7 @@ def log_repeated_work(run: OpenRun, core: Core) -> None:
             results += sum(times.gradients for times in leased)
             steps, ended_s = steps + len(record.actions.closed), record.batch.now_s
     repeated_s = round(ended_s - core.state.now_s, 1)
-    work = f"{results:,} results" + (f" in {steps:,} steps or rounds" if steps and not run.spec.search else "")
-    so = f"{work}, which took {format_duration(repeated_s)}, are repeated" if results else "no work is repeated"
-    Warn.RECOVERED.emit("resumed_from_snapshot", results=results, steps=steps, repeated_s=repeated_s, so=so)
+    Warn.RECOVERED.emit("resumed_from_snapshot", results=results, steps=steps, repeated_s=repeated_s)
 
 
 def require_same_data(watch: DataWatch, executor: DirectExecutor) -> None:
