@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from math import inf
 from pathlib import Path
 from time import monotonic
@@ -107,8 +107,20 @@ def read_batches(run: RecordedRun, problems: list[str] | None = None) -> Iterato
         problems += _list_problems(located, cursor, expected)
 
 
-def read_trial_updates(run: RecordedRun) -> tuple[TrialUpdate, list[str]]:
-    """Return a search's trials so far, and a sentence for each part of the run whose trials cannot be read."""
+class LoggedTrials(NamedTuple):
+    """A search's trials so far.
+
+    Attributes:
+        problems: A sentence for each part of the log whose trials cannot be read.
+        unconverted: A sentence for each part of an earlier release's run that the log lacks.
+    """
+
+    trials: TrialUpdate
+    problems: Sequence[str] = ()
+    unconverted: Sequence[str] = ()
+
+
+def read_trial_updates(run: RecordedRun) -> LoggedTrials:
     located = locate_outcomes(run)
     expected = _count_stored_batches(run, located)
     trials, problems = read_trials(located.path)
@@ -116,7 +128,7 @@ def read_trial_updates(run: RecordedRun) -> tuple[TrialUpdate, list[str]]:
         problems.append(f"{located.path} is missing")
     elif not problems and (last := find_last_number(located.path)) < expected:
         problems.append(_describe_early_end(located, last, expected))
-    return trials, problems
+    return LoggedTrials(trials, problems, located.conversion.missing)
 
 
 def read_decisions(folder: Path) -> Iterator[DecisionRecord | ClosedRound]:
@@ -140,7 +152,7 @@ def read_decisions(folder: Path) -> Iterator[DecisionRecord | ClosedRound]:
         yield from decided
 
 
-def warn_of_problems(run: str, problems: list[str]) -> None:
+def warn_of_problems(run: str, problems: Sequence[str]) -> None:
     for problem in problems:
         Warn.RECOVERED.log("warning: part of run %s is left out: %s", run, problem)
 

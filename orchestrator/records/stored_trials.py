@@ -13,7 +13,7 @@ from ripieno.orchestrator.engine.outcomes.outcome_records import TrialUpdate
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.withheld_values import load_spec
 from ripieno.orchestrator.errors import BadInput, JournalDamaged
-from ripieno.orchestrator.records.stored_outcomes import read_trial_updates, warn_of_problems
+from ripieno.orchestrator.records.stored_outcomes import LoggedTrials, read_trial_updates, warn_of_problems
 from ripieno.orchestrator.records.stored_run_reader import read_run
 from ripieno.orchestrator.records.stored_specs import parse_stored
 from ripieno.orchestrator.records.summary.model_hash_verification import read_end_record
@@ -70,28 +70,28 @@ class StoredTrials:
     @property
     def log(self) -> TrialUpdate:
         """The trials in the run's outcome log, without the changes that `problems` names."""
-        return self._read[0]
+        return self._read.trials
 
     @property
     def problems(self) -> list[str]:
-        """A sentence for each part of the log that cannot be read."""
-        return self._read[1]
+        """A sentence for each part of the run that cannot be read."""
+        return [*self._read.problems, *self._read.unconverted]
 
     def require_all(self) -> None:
         """Raise BadInput if some trials of an unfinished search cannot be read, so that none is taken for the best."""
-        if not self.has_results and self.problems:
+        if not self.has_results and self._read.problems:
             raise BadInput(
                 f"some trials of the search {self.files.run} cannot be read: {self.problems[0]}. "
                 f"`ripieno resume {self.files.run}` writes them again"
             )
 
     @cached_property
-    def _read(self) -> tuple[TrialUpdate, list[str]]:
+    def _read(self) -> LoggedTrials:
         if JournalReader(self.files.journal, self.files.run).started() is None:
-            return TrialUpdate(), []
-        trials, problems = read_trial_updates(read_run(self.files.path, _parse_search))
-        warn_of_problems(self.files.run, problems)
-        return trials, problems
+            return LoggedTrials(TrialUpdate())
+        logged = read_trial_updates(read_run(self.files.path, _parse_search))
+        warn_of_problems(self.files.run, [*logged.problems, *logged.unconverted])
+        return logged
 
 
 def read_stored_trials(files: RunFolder) -> StoredTrials:

@@ -154,17 +154,19 @@ def test_a_run_that_its_old_engine_continues_is_converted_again(unpack, monkeypa
         assert files.outcomes.exists() != is_alive
 
 
-def test_a_damaged_journal_is_named_and_the_part_before_it_opens(unpack):
+def test_a_damaged_journal_is_named_and_the_rest_opens_until_it_is_restored(unpack):
     files = RunFolder(unpack(EIGHTH, "train-killed") / "train-killed")
     whole = read_copy(files.path)[0]
     last = get_segment_path(files.journal, list_segments(files.journal)[-1])
-    data = bytearray(last.read_bytes())
+    data = bytearray(intact := last.read_bytes())
     data[len(data) // 2] ^= 1
     last.write_bytes(data)
     batches, _, problems = read_all(files.path)
     assert len(whole) / 2 < len(batches) < len(whole)
     assert batches[: len(whole) // 2] == whole[: len(whole) // 2]
     assert any(last.name in problem for problem in problems)
+    last.write_bytes(intact)
+    assert read_all(files.path) == (whole, [], [])
 
 
 def test_a_search_with_a_damaged_journal_shows_its_trials_and_the_damage(unpack):

@@ -29,6 +29,7 @@ from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.engine.worker_pools.in_process_pool import InlinePool
 from ripieno.orchestrator.records.statistics.run_history import read_history
+from ripieno.orchestrator.records.stored_outcomes import LoggedTrials
 from ripieno.orchestrator.records.stored_run_reader import read_run
 from ripieno.orchestrator.records.stored_trials import read_search_spec, read_stored_trials
 from ripieno.orchestrator.runs.lifecycle import existing_run_detection, run_lifecycle
@@ -218,7 +219,9 @@ def test_the_published_trials_of_a_task_equal_a_replay_after_every_batch(method,
 
     def compare(batch, actions):
         published, replayed = read_stored_trials(FILES), read_stored_trials(FILES)
-        replayed._read = TrialChanges(spec, restore_stored_core(read_run(FILES.path)).strategy).describe_all(), []
+        replayed._read = LoggedTrials(
+            TrialChanges(spec, restore_stored_core(read_run(FILES.path)).strategy).describe_all()
+        )
         assert published.table.to_pylist() == replayed.table.to_pylist()
 
     spec = search_spec(FILES.state, method)

@@ -104,6 +104,6 @@ def read_trials(folder: Path) -> tuple[TrialUpdate, list[str]]:
         problems += [problem] if problem else []
         if any(update.is_whole for update in found):
             break
-        if part.index > (earlier.index if earlier else 0) + 1:
+        if part.after and part.index > (earlier.index if earlier else 0) + 1:
             problems.append(f"{folder} lacks the part before {part.path.name}")
     return merge_trial_updates(updates), problems

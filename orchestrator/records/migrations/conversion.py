@@ -23,7 +23,6 @@ from ripieno.orchestrator.engine.outcomes.outcome_records import EngineStart, Ha
 from ripieno.orchestrator.engine.storage.cache_folder import hash_values, open_cache
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.safe_file_writes import private_files, read_file, write_durably
-from ripieno.orchestrator.errors import JournalDamaged
 from ripieno.orchestrator.records.migrations.first_release import is_first_release
 from ripieno.orchestrator.spec import Spec
 
@@ -39,14 +38,14 @@ class Conversion(msgspec.Struct, frozen=True):
 
     Attributes:
         format: The format that the log has.
-        journal_end: The position of the journal's end at that time.
+        sources: A hash of the sizes and times that the journal's and snapshots' files had.
         last_part: The index of the last part that the converter wrote.
         tags: The tags that the run's outcome.json lacks.
         missing: A sentence for each part of the run that could not be read.
     """
 
     format: int = FORMAT
-    journal_end: int = 0
+    sources: str = ""
     last_part: int = 0
     tags: dict[str, str] = {}
     missing: list[str] = []
@@ -83,7 +82,7 @@ def _convert(files: RunFolder, started: Started, spec: Spec, stored_format: int,
     with _lock_folder(folder):
         if done := _read_current(files, folder):
             return done
-        journal_end, outdated = _find_journal_end(files), list_parts(folder)
+        sources, outdated = _hash_sources(files), list_parts(folder)
         recovered = recover_outcomes(files, spec, 0 if is_first_release(files) else stored_format)
         with closing(OutcomeLogWriter(folder, 0)) as log:
             log.append(EngineStart(0, started.started_at))
@@ -99,7 +98,7 @@ def _convert(files: RunFolder, started: Started, spec: Spec, stored_format: int,
             if recovered.trials is not None:
                 log.append_trials(recovered.trials)
         last_part = list_parts(folder)[-1].index
-        done = Conversion(FORMAT, journal_end, last_part, dict(recovered.tags), list(recovered.missing))
+        done = Conversion(FORMAT, sources, last_part, dict(recovered.tags), list(recovered.missing))
         for part in outdated:
             part.path.unlink()
         save_conversion(folder, done)
@@ -123,11 +122,11 @@ def _lock_folder(folder: Path) -> Iterator[None]:
 
 
 def _read_current(files: RunFolder, folder: Path) -> Conversion | None:
-    """Return the record of a conversion, unless an earlier release has continued the run since."""
+    """Return the record of a conversion, unless its sources have changed and no engine has continued the log."""
     done, parts = read_conversion(folder), list_parts(folder)
     if any(map(is_from_engine, reversed(parts))):
         return done or Conversion()
-    is_same = done and parts and (done.last_part, done.journal_end) == (parts[-1].index, _find_journal_end(files))
+    is_same = done and parts and (done.last_part, done.sources) == (parts[-1].index, _hash_sources(files))
     return done if is_same else None
 
 
@@ -139,8 +138,10 @@ def read_conversion(folder: Path) -> Conversion | None:
         return None
 
 
-def _find_journal_end(files: RunFolder) -> int:
-    try:
-        return JournalReader(files.journal, files.run).find_end()
-    except JournalDamaged:
-        return -1
+def _hash_sources(files: RunFolder) -> str:
+    """Return a hash that changes when an engine continues the run, or a damaged file is replaced."""
+    stamps = []
+    for file in sorted([*files.journal.glob("segment-*"), *files.snapshots.glob("*.json")]):
+        with suppress(FileNotFoundError):
+            stamps.append((file.name, file.stat().st_size, file.stat().st_mtime_ns))
+    return hash_values(stamps)
