@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import zlib
 from base64 import b64decode, b64encode
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ripieno._shared.warning_kinds import Warn
-from ripieno.orchestrator.engine.spaces.search_space import Choice, Config, Parameter, Space
+from ripieno.orchestrator.engine.spaces.search_space import Config, Parameter, Space
 from ripieno.orchestrator.engine.spaces.space_parsing import read_space
 from ripieno.orchestrator.engine.spaces.trial_score import WORST, to_score
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.storage.run_lookup import find_run
 from ripieno.orchestrator.engine.storage.uris import redact_credentials
 from ripieno.orchestrator.errors import BadInput, RipienoError
+from ripieno.orchestrator.records.migrations.trial_files import rebuild_config
 from ripieno.orchestrator.records.stored_trials import read_search_spec, read_stored_trials
-from ripieno.orchestrator.records.trial_table_rows import format_config_value
 from ripieno.orchestrator.search.constraint_validation import add_constraints
 from ripieno.orchestrator.search.methods.duplicate_trial_avoidance import Proposals, drop_duplicates, sample_uniform
 from ripieno.orchestrator.search.methods.given_configurations import complete_config
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 RESOLVED_KEYS = ("search.known", "search.start_from", "search.extends")
 """The spec keys that `resolve_earlier_search` fills in."""
 
-CONFIG = "config."
 NEWEST = 275  # trials to keep beside the best; no sampler uses more
 
 
@@ -195,7 +194,7 @@ def _parse_trial(row: Mapping[str, Any], search: Search, parameters: Sequence[Pa
     others = {name: value for name, value in others.items() if value is not None}
     has_score = row["value"] is not None and not is_running and search.objectives.keys() <= others.keys()
     return Trial(
-        json.loads(row["params"]) if "params" in row else dict(_parse_config(row, parameters)),
+        json.loads(row["params"]) if "params" in row else dict(rebuild_config(row, parameters)),
         row["began_s"],
         Status(row["status"]),
         [(point["epochs"], point["value"]) for point in row["points"]],
@@ -212,21 +211,3 @@ def _parse_trial(row: Mapping[str, Any], search: Search, parameters: Sequence[Pa
         is_infeasible=not row.get("feasible", True),
         repeats=row.get("repeats"),
     )
-
-
-def _parse_config(row: Mapping[str, Any], parameters: Sequence[Parameter]) -> Iterator[tuple[str, Any]]:
-    """Rebuild a trial's configuration from a row that release 0.1.0 wrote, given that search's parameters.
-
-    The table alone is ambiguous: null is an inactive parameter or the choice `null`, a column of mixed types is JSON
-    text, and integers beside floats become floats.
-    """
-    for parameter in parameters:
-        if (column := CONFIG + parameter.name) not in row:
-            continue
-        cell = row[column]
-        options = parameter.domain.options if isinstance(parameter.domain, Choice) else ()
-        matches = [option for option in options if option.is_(cell)] or [
-            option for option in options if cell in (option.value, format_config_value(option.value))
-        ]
-        yield parameter.name, matches[0].value if matches else cell
-        yield from _parse_config(row, matches[0].then if matches else ())

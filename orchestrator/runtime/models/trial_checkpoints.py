@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import os
 import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
-
-import msgspec
 
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.storage.cache_folder import hash_values, open_cache
@@ -27,6 +24,7 @@ from ripieno.orchestrator.engine.storage.tune_records import (
 from ripieno.orchestrator.engine.storage.uris import is_object_store, join_uri
 from ripieno.orchestrator.engine.tensor_store.saved_checkpoints import CheckpointReplaced, copy_saved_checkpoint
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.records.migrations.trial_files import is_translated_tune_trial, read_config, read_tune_index
 from ripieno.orchestrator.records.stored_specs import read_stored
 from ripieno.orchestrator.records.stored_trials import StoredTrials, read_search_spec, read_stored_trials
 from ripieno.orchestrator.spec import Spec
@@ -34,8 +32,6 @@ from ripieno.orchestrator.spec.search_section import Search
 
 ATTEMPTS = 5
 RETRY_S = 0.2
-OLD_TUNE_INDEX = "tune_trials.json"
-"""The list of ended trials that release 690679b0 wrote at the end of a Tune experiment."""
 
 SO_FAR_FIX = "wait for it, resume it, or set merge.so_far (so_far=True in Python) to merge its best trials so far"
 
@@ -142,10 +138,8 @@ def _list_best_once(files: RunFolder, top: int | None, *, so_far: bool) -> list[
 
 def _read_tune_records(stored: StoredTrials) -> tuple[bool, list[TuneTrialRecord]]:
     """Return whether an experiment has a metric, and the trials that ended without an error."""
-    if (file := stored.files.path / OLD_TUNE_INDEX).is_file():
-        index = json.loads(file.read_bytes())
-        old = [{**trial, "status": "TERMINATED", "folder": trial["checkpoint"]} for trial in index["trials"]]
-        return index["has_metric"], msgspec.convert(old, list[TuneTrialRecord])
+    if index := read_tune_index(stored.files):
+        return index
     log = stored.log
     if not log.experiment:
         raise BadInput(
@@ -185,7 +179,8 @@ def _rank_rows(stored: StoredTrials, spec: Spec, top: int | None) -> list[TrialC
     rows = [row for row in stored.table.drop_columns("points").to_pylist() if row["status"] != "running"]
     usable = [row for row in rows if row["value"] is not None and row.get("feasible", True)]
     kept = sorted((row for row in rows if row["rank"]), key=lambda row: row["rank"])
-    if not spec.search.has_metric or (spec.search.metric == "training_iteration" and kept and _is_from_tune(kept[0])):
+    is_unranked = spec.search.metric == "training_iteration" and kept and is_translated_tune_trial(kept[0])
+    if not spec.search.has_metric or is_unranked:
         kept = [row for row in rows if row["status"] == "done"]
         if top is not None and top < len(kept):
             raise _refuse_unranked(files, top)
@@ -198,7 +193,7 @@ def _rank_rows(stored: StoredTrials, spec: Spec, top: int | None) -> list[TrialC
         TrialCheckpoint(
             f"{files.run}/{rank}-trial-{row['trial']}",
             _locate_checkpoint(stored, spec, row["trial"], hash(row["ended_s"])),
-            _read_config(files, row),
+            read_config(files, row),
             format_trial_id(row["trial"]),
             select_numbers(
                 {name.removeprefix("metric."): row[name] for name in row if name.startswith("metric.")}
@@ -212,20 +207,6 @@ def _rank_rows(stored: StoredTrials, spec: Spec, top: int | None) -> list[TrialC
 def select_numbers(result: Mapping[str, Any]) -> dict[str, float]:
     """Return the entries of a trial's result that can be scores."""
     return {name: float(value) for name, value in result.items() if isinstance(value, int | float)}
-
-
-def _is_from_tune(row: Mapping[str, Any]) -> bool:
-    """Return whether a row is a Tune trial of release 0.3.0, which wrote no index."""
-    return "tune_result" in json.loads(row.get("user_attrs") or "{}")
-
-
-def _read_config(files: RunFolder, row: Mapping[str, Any]) -> Any:
-    """Return a trial's configuration. A Tune trial's row lacks the constants, which its results have."""
-    if _is_from_tune(row):
-        results = files.locate_trial_checkpoint(row["trial"]).with_name("result.json")
-        with suppress(OSError, ValueError, LookupError):
-            return json.loads(results.read_bytes().splitlines()[-1])["config"]
-    return json.loads(row["params"])
 
 
 def _refuse_unranked(files: RunFolder, top: int) -> BadInput:
