@@ -73,13 +73,15 @@ SENTENCES = {
     # resuming
     "recomputing_values": "repeating {work_items} computations to restore their results",
     "computing_in_engine": "using the run's main process in place of a worker",
-    "continued_as_new_run": "{run} continues as a new run from the weights in {start}",
-    "restarted_as_new_run": "{run} restarts as a new run",
     "other_device": "the device has changed from {before} to {now}",
     "other_machine": "the machine has changed from {before} to {now}",
     "other_code": "Ripieno's code has changed from {before} to {now}",
     "resumed_from_snapshot": "other Ripieno code wrote the run, so it continues from its newest snapshot. That "
     "repeats {results} results, which took {repeated_s} s and closed {steps} steps or rounds",
+    "trials_repeated": "these trials ended after that snapshot, so they run again and get new rows: {trials}",
+    "epoch_restarted": "epoch {epoch} begins again, which repeats {batches} batches",
+    "weights_sliced_by_block": "the architectures now share each block of these packed weights by itself: {names}",
+    "privacy_spent_again": "{rounds} rounds that had ended are repeated",
     "task_changed": "the task's files have changed ({files})",
     "working_directory_gone": "the run's working directory {folder} no longer exists",
     # runs from scripts

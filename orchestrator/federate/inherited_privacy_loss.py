@@ -43,11 +43,13 @@ def list_events(ledger: Ledger) -> tuple[PrivacyEvent, ...]:
     return tuple(event for event in ledger.values() if event is not None)
 
 
-def extend_record(prior: PrivacyRecord, spec: Spec, key: str, sample_event: PrivacyEvent | None) -> PrivacyRecord:
+def extend_record(
+    prior: PrivacyRecord, spec: Spec, key: str, sample_event: PrivacyEvent | None, repeated: int = 0
+) -> PrivacyRecord:
     """Add a run's own training to its history. `sample_event` is that of its most exposed client."""
     if (federate := spec.federate) is not None:
         privacy = federate.privacy
-        event = PrivacyEvent(federate.part, federate.rounds, privacy.noise_multiplier) if privacy else None
+        event = PrivacyEvent(federate.part, federate.rounds + repeated, privacy.noise_multiplier) if privacy else None
         return PrivacyRecord.combine([prior, PrivacyRecord({key: event}, {key: sample_event})])
     if spec.predict is not None:
         return prior

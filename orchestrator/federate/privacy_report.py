@@ -23,15 +23,19 @@ EXAMPLE_SITE_SAMPLES = 1000
 """Example number of samples at a site, whose real number is not known in advance."""
 
 
-def report_client_privacy(spec: Spec) -> Pairs:
+def report_client_privacy(spec: Spec, repeated: int = 0) -> Pairs:
     """Report the client-level privacy loss, including that of the runs that this one starts from."""
     federate = spec.federate
     if federate is None or federate.privacy is None:
         return []
     ledger = load_prior_record(spec).clients
     before = list_events(ledger)
-    epsilon = _format_epsilon(federate.privacy, federate.part, federate.rounds, before)
-    rounds = f"{federate.rounds} rounds" + (f" and {sum(sums.times for sums in before)} earlier ones" if before else "")
+    epsilon = _format_epsilon(federate.privacy, federate.part, federate.rounds + repeated, before)
+    rounds = (
+        f"{federate.rounds} rounds"
+        + (f", {repeated} repeated ones" if repeated else "")
+        + (f" and {sum(sums.times for sums in before)} earlier ones" if before else "")
+    )
     return [("privacy", f"{epsilon}, for each client after {rounds}{_describe_uncounted(ledger)}")]
 
 
@@ -76,11 +80,12 @@ def report_sample_privacy(spec: Spec, sums: Sequence[PrivacyEvent]) -> Pairs:
 
 def record_privacy(spec: Spec, strategy: Strategy, files: RunFolder, weights_sha256: str) -> None:
     """Store the privacy loss of a run of any verb, and of its ancestors, in its model file. Raises OSError."""
-    sample_event = None
+    sample_event, repeated = None, 0
     if isinstance(strategy, Federation | BufferedFederation | SecureFederation):
+        repeated = strategy.state.versions.repeated
         *_, sample_event = None, *collect_sample_privacy_events(spec, strategy.state.versions.private_steps)
     key = f"run:{files.run}#{weights_sha256[:16]}"
-    write_privacy_record(extend_record(load_prior_record(spec), spec, key, sample_event), files.model)
+    write_privacy_record(extend_record(load_prior_record(spec), spec, key, sample_event, repeated), files.model)
 
 
 def _describe_uncounted(ledger: Ledger) -> str:

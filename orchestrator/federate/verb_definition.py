@@ -318,7 +318,10 @@ def _write_results(finished: FinishedRun) -> Results:
     sums = collect_sample_privacy_events(finished.spec, finished.strategy.state.versions.private_steps)
     if sums:
         save_privacy_events(sums, finished.files.results)
-    private = [*report_client_privacy(finished.spec), *report_sample_privacy(finished.spec, sums)]
+    private = [
+        *report_client_privacy(finished.spec, finished.strategy.state.versions.repeated),
+        *report_sample_privacy(finished.spec, sums),
+    ]
     labels, kept = finished.strategy.settings.labels, _describe_kept_round(finished.strategy)
     rows = [
         *kept.rows,

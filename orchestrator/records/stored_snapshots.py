@@ -28,6 +28,6 @@ def read_points(run: RecordedRun) -> Iterator[RestorePoint]:
         elif point.format == FORMAT:
             yield point
         else:
-            from ripieno.orchestrator.records.migrations.stored_states import migrate_state
+            from ripieno.orchestrator.records.migrations.stored_states import migrate_point
 
-            yield point._replace(format=run.format, state=migrate_state(run.format, run.spec, point.state))
+            yield migrate_point(run, point)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from operator import not_
+
 from pydantic import Field
 
 from ripieno.orchestrator.spec.shared_sections import Section
@@ -37,6 +39,7 @@ class HeldOut(Section):
     Attributes:
         seed: The default of `data_seed`.
         proxy_samples: The largest proxy set of the run's federations, and of those that its models come from.
+        scores_proxy: The proxy set stays in the validation split. Only a migration sets it, to keep a run's splits.
         proxy_in_test: The tasks whose test split shares samples with their validation split.
         unscored: By task, the splits that repeat its training split.
         trained: What the run's model and its ancestors train on. It is stored in the run's folder alone, because it
@@ -45,6 +48,7 @@ class HeldOut(Section):
 
     seed: int = Field(default=0, ge=0, lt=2**63)
     proxy_samples: int = Field(default=0, ge=0)
+    scores_proxy: bool = Field(default=False, exclude_if=not_)
     proxy_in_test: list[str] = Field(default=[])
     unscored: dict[str, list[str]] = Field(default={})
     trained: list[TrainedSamples] = Field(default=[], exclude=True, repr=False)

@@ -323,7 +323,7 @@ class Spec(OneVerb):
         """The options for making the splits from `Task.data`. A prediction gets all of their samples."""
         found = self.held_out
         seed = self.seed_of_data
-        if self.predict:
+        if self.predict or found.scores_proxy:
             return SplitOptions(seed=seed)
         own = self.federate.proxy_samples if self.federate and not self.search else 0
         return SplitOptions(

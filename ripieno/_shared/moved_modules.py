@@ -28,7 +28,7 @@ MOVED = {
     "ripieno.orchestrator.compat": "ripieno.orchestrator.runs.compat",
     "ripieno.orchestrator.compat.earlier_scheduling": "ripieno.orchestrator.controller.scheduling.earlier_scheduling",
     "ripieno.orchestrator.compat.first_release_journal": "ripieno.orchestrator.runs.compat.first_release_journal",
-    "ripieno.orchestrator.compat.first_release_resume": "ripieno.orchestrator.runs.compat.first_release_resume",
+    "ripieno.orchestrator.compat.first_release_resume": "ripieno.orchestrator.records.migrations.first_release_states",
     "ripieno.orchestrator.compat.stored_tune_experiments": "ripieno.orchestrator.runs.compat.stored_tune_experiments",
     "ripieno.orchestrator.compat.unjournaled_choices": "ripieno.orchestrator.engine.core.journaled_choices",
     "ripieno.orchestrator.core": "ripieno.orchestrator.engine.core",

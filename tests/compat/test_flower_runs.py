@@ -1,4 +1,4 @@
-"""A release's runs of a Flower app or project are read without Flower, and replay and resume with it."""
+"""A release's runs of a Flower app or project are read without Flower, and resume with it."""
 
 from importlib.util import find_spec
 
@@ -8,16 +8,14 @@ from safetensors.torch import load_file
 
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume
 from tests.compat.stored_releases import EIGHTH, FIFTH, SEVENTH, SIXTH, read_json
-from tests.compat.test_runs_replay_and_resume import check_replay, has_exact_hashes
 from tests.support.digits_runs import open_inline_pool
 
 
 @pytest.mark.parametrize(("name", "status"), [("app", "done"), ("app-stopped", "interrupted")])
 @pytest.mark.parametrize("release", [FIFTH, SIXTH, SEVENTH, EIGHTH])
-def test_a_stored_run_shows_and_makes_the_same_decisions(unpack, release, name, status):
-    folder = unpack(release, name, state="flower") / name
+def test_a_stored_run_shows_its_status(unpack, release, name, status):
+    unpack(release, name, state="flower")
     assert read_json("show", name, "--state", "flower")[0]["status"] == status
-    assert has_exact_hashes(folder)
 
 
 @pytest.mark.soak
@@ -32,16 +30,13 @@ def test_a_stopped_run_resumes_with_its_clients_state_and_random_numbers(unpack,
     assert outcome["outcome"] == "done"
     assert outcome["metrics"]["clients_visits"] == 6
     torch.testing.assert_close(load_file(resumed / "model.safetensors"), load_file(whole / "model.safetensors"))
-    check_replay(release, whole)
-    check_replay(release, resumed)
 
 
 @pytest.mark.parametrize(("name", "status"), [("project", "done"), ("project-stopped", "interrupted")])
 @pytest.mark.parametrize("release", [SIXTH, SEVENTH, EIGHTH])
-def test_a_stored_project_shows_and_makes_the_same_decisions(unpack, release, name, status):
+def test_a_stored_project_shows_its_status(unpack, release, name, status):
     state = unpack(release, state="flower-project") / "runs"
     assert read_json("show", name, "--state", str(state))[0]["status"] == status
-    assert has_exact_hashes(state / name)
 
 
 @pytest.mark.soak

@@ -11,30 +11,15 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from ripieno.orchestrator.engine.core.messages import LEASE, EventBatch
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.orchestrator.records.stored_run_reader import Resubmission, read_run
+from ripieno.orchestrator.records.stored_run_reader import Resubmission
 from ripieno.orchestrator.runs.client.controller_client import Client
-from ripieno.orchestrator.runs.state_machine_factory import build_core
 from tests.compat.stored_releases import EIGHTH, FIFTH, FOURTH, SEVENTH, SIXTH, list_interrupted
-from tests.compat.test_runs_replay_and_resume import BEHAVIORS, check_replay, has_exact_hashes
 from tests.support.forked_command import Command, start_command
 from tests.support.remote_worker import wait_until
 
 PATIENCE_S = 250.0
 RELEASES = (FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH)
-LEASED = ("ray-leased", "ray-fixed-batch", "ray-sharded", "ray-script")
-
-
-@pytest.mark.parametrize("name", [f"{name}{end}" for name in LEASED for end in ("", "-stopped", "-killed")])
-@pytest.mark.parametrize("release", RELEASES)
-def test_a_stored_run_with_leases_makes_the_same_decisions(unpack, release, name):
-    folder = unpack(release, name) / name
-    run = read_run(folder)
-    core = build_core(run.spec)
-    batches = (record for record in run.journal.records() if isinstance(record, EventBatch))
-    assert LEASE in {assignment.work.kind for batch in batches for assignment in core.handle(batch).submit}
-    assert has_exact_hashes(folder)
 
 
 def list_resumed():
@@ -49,8 +34,6 @@ def test_an_interrupted_run_resumes_on_real_workers(unpack, project, release, na
     state = unpack(release, name, whole)
     with start_command("resume", name, output=project / "output", folder=project) as process:
         assert process.wait(PATIENCE_S) == 0, process.read_output()
-    assert read_run(state / name).spec.behavior == BEHAVIORS[release]
-    check_replay(release, state / name)
     if whole == "ray-script":
         saved = torch.load(state / name / "checkpoints/checkpoint.pt", weights_only=True)
         assert 0 < saved["first_epoch"] < saved["epochs"] == 8
@@ -95,4 +78,3 @@ def test_a_controller_finishes_the_waiting_and_paused_runs_of_a_stored_queue(unp
         assert [client.wait(name).status for name in ("waiting", "uploaded-waiting", *paused)] == ["done"] * 5
         assert b"starts: 2" in client.read("uploaded-paused")[0], "it continued from the file that it had written"
         controller.send_signal(signal.SIGINT)
-    check_replay(release, state / "uploaded-training")

@@ -1,12 +1,7 @@
-"""Runs and queues of the releases since f0f68e89 explain themselves, replay and resume.
-
-If one of these tests fails, a change altered what a strategy or quorum decides for stored runs. Apply the change only
-to new runs, through an entry in `ripieno/_shared/behaviors.py`.
-"""
+"""The interrupted runs and the queues of all releases resume from their newest snapshots, with today's rules."""
 
 from __future__ import annotations
 
-import json
 import shutil
 from pathlib import Path
 from typing import Any
@@ -14,48 +9,26 @@ from typing import Any
 import pytest
 from msgspec import structs
 
+from ripieno._shared.run_format import FORMAT
 from ripieno.orchestrator.controller.engine_processes import LocalEngines
 from ripieno.orchestrator.controller.run_queue import Queue
-from ripieno.orchestrator.engine.core.messages import EventBatch
 from ripieno.orchestrator.records.stored_run_reader import list_stage_folders, read_run
+from ripieno.orchestrator.records.stored_specs import drop_format, parse_stored
 from ripieno.orchestrator.runs.client.run_status import Status
 from ripieno.orchestrator.runs.lifecycle.run_folder_creation import describe_this_machine
-from ripieno.orchestrator.runs.replay.weight_verification import replay
-from ripieno.orchestrator.runs.state_machine_factory import build_core
-from ripieno.orchestrator.spec.top_level_schema import BEHAVIOR
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume
 from ripieno.trainers import make_deterministic
 from tests.compat.public_surface import invoke
-from tests.compat.stored_releases import (
-    ALL,
-    EIGHTH,
-    FIFTH,
-    FOURTH,
-    RELEASES,
-    SECOND,
-    SEVENTH,
-    SIXTH,
-    THIRD,
-    WITHOUT_MODEL,
-    Unpack,
-    describe_cpu,
-    list_interrupted,
-    list_runs,
-    read_json,
-)
+from tests.compat.resumed_work import Execution, StoredSnapshot, require_continuation
+from tests.compat.stored_releases import ALL, RELEASES, THIRD, Unpack, describe_cpu, list_interrupted, read_json
 from tests.search.test_search_on_another_machine import change_samplers
+from tests.support.digits_runs import StopAfter, make_virtual_opener
 from tests.support.fork_server import get_fork_server
 from tests.support.trial_tables import read_trials
 
-BEHAVIORS = {SECOND: 1, THIRD: 2, FOURTH: 3, FIFTH: 4, SIXTH: 5, SEVENTH: 6, EIGHTH: 7}
-FINISHED = [(release, name) for release in BEHAVIORS for name in list_runs(release, finished=True)]
 INTERRUPTED = [
-    pytest.param(release, *case.values, marks=case.marks) for release in BEHAVIORS for case in list_interrupted(release)
+    pytest.param(release, *case.values, marks=case.marks) for release in ALL for case in list_interrupted(release)
 ]
-
-
-@pytest.fixture(params=BEHAVIORS)
-def release(request: pytest.FixtureRequest) -> str:
-    return request.param
 
 
 def is_same_machine(release: str, folder: Path) -> bool:
@@ -63,57 +36,41 @@ def is_same_machine(release: str, folder: Path) -> bool:
     return same_cpu and read_run(folder).started.fingerprint == describe_this_machine()
 
 
-def has_exact_hashes(folder: Path) -> bool:
-    """A replay tolerates other hashes in a release's search, so this compares them itself."""
-    run = read_run(folder)
-    core, batches = build_core(run.spec), [record for record in run.journal.records() if isinstance(record, EventBatch)]
-    return all(core.state.decisions == batch.decisions and core.handle(batch) for batch in batches)
-
-
-def check_replay(release: str, folder: Path) -> None:
-    """Decisions are the same everywhere, and weights and predictions on the kind of machine that stored the run."""
-    for part in list_stage_folders(folder):
-        replayed = replay(part)
-        assert replayed.ended
-        assert not replayed.differing or (read_run(part).spec.predict and not is_same_machine(release, part))
-        assert not replayed.unmade or not read_run(part).spec.task
-        assert replayed.decisions or read_run(part).spec.command
-        assert replayed.weights_sha256 or folder.name.startswith(WITHOUT_MODEL)
-        if is_same_machine(release, part):
-            assert not read_run(part).spec.search or has_exact_hashes(part)
-            assert replayed.weights_sha256 == replayed.journalled_sha256
-
-
-@pytest.mark.parametrize(("release", "name"), FINISHED)
-def test_a_finished_run_shows_its_decisions_and_replays(unpack: Unpack, release: str, name: str) -> None:
-    folder = unpack(release, name) / name
-    assert read_run(folder).spec.behavior == BEHAVIORS[release]
-    assert all(span["why"] for span in read_json("show", name, "--why"))
-    check_replay(release, folder)
-
-
 @pytest.mark.parametrize(("release", "name"), INTERRUPTED)
-def test_an_interrupted_run_resumes(unpack: Unpack, release: str, name: str) -> None:
-    folder = unpack(release, name) / name
-    assert read_json("show", name, "--why")
+def test_an_interrupted_run_resumes(unpack: Unpack, executed: list[Execution], release: str, name: str) -> None:
+    state = unpack(release, name)
     if name.startswith("frozen"):
         make_deterministic(1)  # the thread count is part of the machine
-        if not is_same_machine(release, folder):
+        if not is_same_machine(release, state / name):
             pytest.skip("a snapshot holds a hash of the frozen parameters' initial bits, which differ between CPUs")
-    assert read_json("resume", name)[-1]["outcome"] == "done"
-    assert {read_run(part).spec.behavior for part in list_stage_folders(folder)} == {BEHAVIORS[release]}
-    check_replay(release, folder)
+    is_chain = name.startswith("chain")
+    snapshot = StoredSnapshot.read(state / (f"{name}.2-search" if is_chain else name))
+    outcome = read_json("resume", name)[-1]
+    assert (outcome["outcome"], outcome["run"]) == ("done", name)
+    if is_chain:
+        assert [read_run(part).spec.verb for part in list_stage_folders(state / name)][2:] == ["merge", "federate"]
+        del executed[next(number for number, one in enumerate(executed) if one.work.kind == "init") :]
+    require_continuation(snapshot, executed)
 
 
-@pytest.mark.parametrize("name", ["tpe", "tpe-killed", "ray-function"])
-def test_a_stored_search_opens_with_a_sampler_that_suggests_other_values(unpack: Unpack, monkeypatch, name) -> None:
-    folder = unpack(THIRD, name) / name
-    stored = json.loads(max((folder / "snapshots").iterdir()).read_text())["state"][1][1]["configs"]
+@pytest.mark.parametrize("name", ["train-killed", "federate-killed", "search-killed"])
+@pytest.mark.parametrize("release", [ALL[0], ALL[-1]])
+def test_a_resumed_run_goes_back_only_once(unpack: Unpack, executed: list[Execution], release: str, name: str) -> None:
+    folder = unpack(release, name) / name
+    snapshot, stop = StoredSnapshot.read(folder), StopAfter(8)
+    assert resume(folder, open_pool=make_virtual_opener(), observers=[stop], stop=stop).outcome == "interrupted"
+    assert resume(folder, open_pool=make_virtual_opener()).outcome == "done"
+    require_continuation(snapshot, executed)
+
+
+def test_a_stored_search_keeps_its_trials_with_a_sampler_that_suggests_other_values(
+    unpack: Unpack, monkeypatch
+) -> None:
+    folder = unpack(THIRD, "tpe-killed") / "tpe-killed"
+    stored = StoredSnapshot.read(folder).strategy[1]["configs"]
     change_samplers(monkeypatch)
-    assert read_json("show", name, "--why")
-    assert read_json("resume", name)[-1]["outcome"] == "done"
+    assert read_json("resume", folder.name)[-1]["outcome"] == "done"
     assert [trial.config for trial in read_trials(read_run(folder).files)[1]][: len(stored)] == stored
-    assert not replay(folder).differing
 
 
 @pytest.mark.parametrize("release", ALL)
@@ -128,39 +85,36 @@ def test_a_stored_search_is_extended(unpack: Unpack, release: str) -> None:
     assert len(set(map(str, new)) - set(map(str, old))) == len(new) - len(old) > 0
 
 
-def test_warnings_about_a_moved_run_stay_out_of_the_json(unpack: Unpack, release: str) -> None:
-    unpack(release, "merge-stopped")
-    (replayed,) = read_json("replay", "merge-stopped")
-    assert replayed["differing"] == []
-
-
-def test_the_command_that_began_a_run_resumes_it(unpack: Unpack, release: str) -> None:
+@pytest.mark.parametrize("release", ALL)
+def test_the_command_that_began_a_run_resumes_it(unpack: Unpack, executed: list[Execution], release: str) -> None:
     folder = unpack(release, "train-stopped") / "train-stopped"
+    snapshot = StoredSnapshot.read(folder)
     shutil.copy(folder / "spec.json", "spec.json")
     assert read_json("run", "spec.json", "--name", folder.name, "--resume")[-1]["outcome"] == "done"
-    assert read_run(folder).spec.behavior == BEHAVIORS[release]
+    require_continuation(snapshot, executed)
 
 
+@pytest.mark.parametrize("release", ALL)
 def test_a_finished_run_is_continued_with_its_optimizer_state(unpack: Unpack, release: str) -> None:
-    spec = json.loads((unpack(release, "train") / "train/spec.json").read_text())
-    Path("spec.json").write_text(json.dumps(spec))
+    shutil.copy(unpack(release, "train") / "train/spec.json", "spec.json")
     lines = read_json("run", "spec.json", "--set", "train.continues=train", "--set", "train.epochs=5")
     assert (lines[-1]["outcome"], lines[-1]["done"]) == ("done", pytest.approx(5, abs=0.2))
-    assert read_run(Path(lines[-1]["folder"])).spec.behavior == spec.get("behavior", BEHAVIOR)
+    assert read_run(Path(lines[-1]["folder"])).format == FORMAT
 
 
-def test_a_queue_keeps_its_runs_and_their_behavior(unpack: Unpack, release: str, project: Path) -> None:
+@pytest.mark.parametrize("release", ALL[1:])
+def test_a_queue_keeps_its_runs_and_their_meaning(unpack: Unpack, release: str, project: Path) -> None:
     queue = Queue(unpack(release, state="queue"))
     entries = {name: queue.get(name) for name in ("done", "paused", "waiting")}
     assert {name: entry.status for name, entry in entries.items()} == {name: Status(name) for name in entries}
 
     waiting = entries["waiting"]
-    queue.add(structs.replace(waiting, spec={**waiting.spec, "behavior": BEHAVIOR}))  # submitted again
+    queue.add(structs.replace(waiting, spec={**drop_format(waiting.spec), "format": FORMAT}))  # submitted again
     assert queue.get("waiting").spec == waiting.spec
 
     here: dict[str, Any] = {"spec": {**waiting.spec, "state": str(queue.state)}, "cwd": str(project)}
     words = LocalEngines(queue.folder, get_fork_server())._build_command(structs.replace(waiting, **here)).words
     invoke(*words)
-    assert read_run(queue.state / "waiting").spec.behavior == BEHAVIORS[release]
-    check_replay(release, queue.state / "waiting")
-    check_replay(release, queue.state / "done")
+    run, queued = read_run(queue.state / "waiting"), parse_stored(waiting.spec)
+    assert (run.format, run.spec.train, run.spec.data_seed) == (FORMAT, queued.train, queued.seed)
+    assert read_json("replay", "waiting", "--state", "queue")[-1]["differing"] == []

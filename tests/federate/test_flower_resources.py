@@ -28,7 +28,7 @@ GPU = "resources.per_worker.gpu"
         ("", [f"{CPU}=8", f"{GPU}=1", "threads=2"], None, (4, 4, 2, 0.25, 2, True)),
         ("", [f"{CPU}=3", f"{GPU}=2"], None, (3, 3, 1, 0.5, 1, True)),
         ("", [f"{GPU}=1"], None, (1, 1, 1, 1, 1, True)),
-        ("num-gpus = 1", [f"format={FORMAT}", f"{CPU}=4"], None, (1, 1, 4, 0, 1, True)),
+        ("num-gpus = 1", [f"format={FORMAT}", f"{CPU}=4"], None, (1, 1, 4, 0, 1, False)),
     ],
 )
 def test_each_worker_has_the_resources_of_one_client(tmp_path, monkeypatch, asked, overrides, local_gpus, expected):

@@ -140,6 +140,7 @@ def test_one_training_is_enough_to_find_and_train_the_only_good_architecture(aut
         ({"retrain": False}, SPACE, True),
     ],
 )
+@pytest.mark.usefixtures("accepts_chance")
 def test_searches_over_sizes_continue_by_default(autohas, space, continues, tmp_path):
     spec = make_spec(tmp_path, {"trainings": 2, **autohas}, space=space, epochs=0.3)
     _, recorder = search(spec)

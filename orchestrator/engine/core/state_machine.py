@@ -176,6 +176,19 @@ class Core:
         self.state.answers[order.id] = answer
         return answer
 
+    def drop_round(self, number: int) -> None:
+        """Forget an open round and its work, before a resume. Work that belongs to no round stays."""
+        placement = self.state.placement
+
+        def belongs(attempt: Attempt) -> bool:
+            return attempt.work.round == number and attempt.work.counts in (Counts.QUORUM, Counts.REQUIRED)
+
+        if self.state.rounds.pop(number, None) is not None:
+            for attempt in [*filter(belongs, placement.attempts.values())]:
+                placement.finish_attempt(attempt)
+            for queue in placement.queues.values():
+                queue[:] = [attempt for attempt in queue if not belongs(attempt)]
+
     def add_common_inputs(self, work: Work) -> Work:
         """Return a work item as it is sent to a worker."""
         if not self.common_inputs or (work.counts in CONTROL and work.kind != LEASE):

@@ -77,6 +77,7 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
         on_clients: The latest federated evaluation; at most one runs at a time.
         client_metrics: The names of the metrics that clients have reported.
         trained: With `own_training`, the clients that have contributed an update.
+        repeated: With privacy, the rounds that had ended after a snapshot to which the run went back.
         selection: With `keep_best`, the best version. It replaces `weights` before the final evaluation.
         averaged: The number of clients whose personal tensors are in the mean, or have been requested for it.
     """
@@ -100,6 +101,7 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
     trained: dict[str, None] | UnsetType = UNSET
     selection: Selection | UnsetType = UNSET
     averaged: int | UnsetType = UNSET
+    repeated: int = 0
 
     def take_requests(
         self, settings: FederationSettings, sites: Set[str] = frozenset(), own: Mapping[str, Ref] = {}
@@ -215,6 +217,10 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
         self.evaluation, self.final = None, FinalEvaluation.start(self.weights, self.samples, self.number)
         self._end_if_evaluated()
 
+    def make_sampling_seed(self, text: str) -> str:
+        """Return the seed of a round's sample of clients. A repeated round has another one."""
+        return f"{text}, after {self.repeated} repeated" if self.repeated else text
+
     def build_local_params(self, client: str, settings: FederationSettings) -> Mapping[str, Json]:
         """Build the parameters of "local_update" for a client that starts from the newest weights."""
         params = build_local_params(settings, client, self.number)
@@ -222,7 +228,7 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
             return params
         private = params["privacy"]
         assert isinstance(private, Mapping)
-        return {**params, "privacy": {**private, "taken": self.private_steps.steps.get(client, 0.0)}}
+        return {**params, "privacy": {**private, "taken": self.private_steps.count_steps(client)}}
 
     def record_aggregate(
         self,

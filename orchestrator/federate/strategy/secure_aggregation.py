@@ -180,7 +180,11 @@ class SecureFederation(FederatedStrategy):
         if not state.requested and len(idle.free) < max(MIN_SITES, settings.min_workers):
             return ()
         free = sorted(worker for worker in idle.free if worker not in state.requested)
-        random = Random(f"{settings.seed} sites of round {state.versions.number + 1}, attempt {state.attempt}")
+        random = Random(
+            state.versions.make_sampling_seed(
+                f"{settings.seed} sites of round {state.versions.number + 1}, attempt {state.attempt}"
+            )
+        )
         return random.sample(free, min(settings.rounds.sampled - len(state.requested), len(free)))
 
     def _request_site_stage(self, site: str) -> WorkRequest:

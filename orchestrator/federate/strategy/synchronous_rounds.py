@@ -162,6 +162,14 @@ class Federation(FederatedStrategy):
         refs.update(ref for sent in state.sent for ref in sent.refs())
         return refs - {NONE}
 
+    def restart_round(self) -> int:
+        """Forget the open round's clients and their updates, and return its number."""
+        state = self.state
+        state.requested, state.in_flight, state.sent, state.aggregating = {}, {}, [], False
+        state.bundling.ids, state.bundling.unfinished = {}, []
+        state.versions.weighting.missed = []
+        return self._round
+
     def list_idle_refs(self) -> Iterable[Ref]:
         """Return the values that are read only when their client is sampled."""
         return chain(self.state.memory.values(), self.state.personal.values(), self.state.residuals.values())
@@ -186,7 +194,11 @@ class Federation(FederatedStrategy):
         state, settings = self.state, self.settings
         if settings.simulated and state.requested:
             return ()
-        random = Random(f"{settings.seed} clients of round {self._round}, attempt {state.attempt}")
+        random = Random(
+            state.versions.make_sampling_seed(
+                f"{settings.seed} clients of round {self._round}, attempt {state.attempt}"
+            )
+        )
         if not settings.simulated:
             names = self._sample_sites(idle, random)
         else:

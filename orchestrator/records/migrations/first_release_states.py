@@ -105,11 +105,16 @@ def _convert_versions(old: Data) -> Data:
 
 def _convert_rounds(old: Data) -> Data:
     requested = old["asked"] if old["sent"] else {}
-    return old | {"versions": _convert_versions(old["versions"]), "asked": requested, "out": {}, "combining": False}
+    restarted = {"asked": requested, "out": {}, "combining": False}
+    return old | restarted | {"versions": _convert_versions(old["versions"]), "sent": [*map(_weigh, old["sent"])]}
+
+
+def _weigh(update: Data) -> Data:
+    return update | {"metrics": update["metrics"] | {"weight": update["metrics"]["samples"]}}
 
 
 def _convert_buffered(old: Data) -> Data:
-    buffer = [*old["combining"], *old["buffer"]]
+    buffer = map(_weigh, (*old["combining"], *old["buffer"]))
     latest = {update["client"]: update for update in buffer}  # today's buffer has one update of a client at most
     return old | {
         "versions": _convert_versions(old["versions"]),

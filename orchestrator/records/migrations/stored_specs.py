@@ -92,6 +92,8 @@ def _from_7(spec: Data) -> None:
         seed = spec.get("seed", 0)
         _fill(spec, "data_seed", seed if isinstance(seed, int) else 0)  # a list is a federated search's grid
         spec["allow_overlap"] = True
+        if any(isinstance(stage.get("federate"), dict) for stage in _iter_stages(spec)):
+            spec["held_out"] = {"scores_proxy": True}
 
 
 def _from_8(spec: Data) -> None:

@@ -16,12 +16,22 @@ from typing import Any
 
 from ripieno._shared.run_format import FORMAT
 from ripieno.orchestrator.engine.core.messages import Json
+from ripieno.orchestrator.engine.journal.snapshots import RestorePoint
+from ripieno.orchestrator.records.migrations.first_release import find_checksums
 from ripieno.orchestrator.records.migrations.first_release_states import build_idle_core, convert_first_state
+from ripieno.orchestrator.records.stored_run_reader import RecordedRun
 from ripieno.orchestrator.spec import Spec
 
 type State = list[Any]
 
 UNKNOWN_CHECKSUM = -1.0
+
+
+def migrate_point(run: RecordedRun, point: RestorePoint) -> RestorePoint:
+    """Return an earlier release's snapshot with its state in today's format, and with the run's format."""
+    checksums = find_checksums(run.files, run.spec.storage) if isinstance(point.state, dict) else point.checksums
+    state = migrate_state(run.format, run.spec, point.state)
+    return point._replace(format=run.format, state=state, checksums=checksums)
 
 
 def migrate_state(stored_format: int, spec: Spec, state: Json) -> Json:

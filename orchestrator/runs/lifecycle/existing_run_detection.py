@@ -24,6 +24,7 @@ from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.runtime.models.previous_stage_artifacts import resolve_previous
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.merge_section import Merge
+from ripieno.orchestrator.spec.search_section import MAX_TRIALS
 
 MAX_KEYS_SHOWN = 5
 """Maximum number of differing spec keys listed in an error."""
@@ -87,7 +88,8 @@ def find_existing_run(spec: Spec, name: str, open_keys: Collection[str] = ()) ->
     keys = _list_differences(run.spec, spec, name, open_keys)
     if keys and isinstance(stored := run.started.spec, dict) and read_format(stored) != FORMAT:
         # Its command relied on the defaults of its release.
-        written = copy_format(stored, spec.model_dump(mode="json", exclude_unset=True))
+        filled = {"search": {"trials"}} if spec.search and spec.search.trials == MAX_TRIALS else None
+        written = copy_format(stored, spec.model_dump(mode="json", exclude_unset=True, exclude=filled))
         keys = _list_differences(run.spec, parse_stored(written), name, open_keys)
     if keys:
         raise SpecMismatch(name, str(files.path), keys)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 import structlog
 
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core import Core
-from ripieno.orchestrator.engine.core.messages import DEVICE, GIVEN, WORKER, Ref, Result, Work, is_restored
+from ripieno.orchestrator.engine.core.messages import DEVICE, GIVEN, WORKER, EventBatch, Ref, Result, Work, is_restored
 from ripieno.orchestrator.engine.journal.code_version import get_code_version
 from ripieno.orchestrator.engine.journal.records import Ended, Kept, Record
 from ripieno.orchestrator.engine.journal.snapshots import RestorePoint
@@ -18,7 +18,9 @@ from ripieno.orchestrator.engine.outcomes.outcome_records import HandledBatch
 from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import find_idle_refs, find_live_refs
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.errors import DecisionMismatch, JournalDamaged, RunFailed, ValueMissing
+from ripieno.orchestrator.records.stored_run_reader import name_release
 from ripieno.orchestrator.records.stored_snapshots import read_points
+from ripieno.orchestrator.records.stored_trials import read_stored_trials
 from ripieno.orchestrator.runs.lifecycle.garbage_collection import collect_rarely
 from ripieno.orchestrator.runs.lifecycle.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.runs.lifecycle.run_folder_creation import describe_this_machine, end_journal
@@ -26,12 +28,14 @@ from ripieno.orchestrator.runs.lifecycle.run_storage_handles import OpenRun
 from ripieno.orchestrator.runs.replay.dataset_change_detection import DataWatch
 from ripieno.orchestrator.runs.replay.journal_replay import (
     can_replay,
-    register_checksums,
     restore,
 )
 from ripieno.orchestrator.runs.replay.lost_tensor_recomputation import Recomputation
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.runtime.workers.worker_process_setup import GPU
+from ripieno.orchestrator.search.strategy.search_steering import SteeredSearch
+from ripieno.orchestrator.search.strategy.trial_records import Status
+from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking import Tracker
 from ripieno.trainers.tasks.source_code_hashes import find_changed_sources
 
@@ -52,7 +56,7 @@ class Restored(NamedTuple):
 
     Attributes:
         lost: The work that `recompute` must do before the core can run.
-        goes_back: The core has the state of a snapshot, because other code wrote the journal after it.
+        goes_back: Other code wrote the journal after the snapshot, so no later resume may replay that part.
     """
 
     core: Core
@@ -90,29 +94,69 @@ def restore_core(run: OpenRun) -> Restored:
 
 
 def _restore_from(run: OpenRun, point: RestorePoint) -> Restored:
-    """Replay the journal after a point or, if this code decides differently, go back to that point."""
-    if can_replay(point):
+    """Replay the journal after a point or, if this code decides differently, go back to that point.
+
+    The journal of an earlier release is replayed only to keep results that cannot be computed again.
+    """
+    run.values.register_checksums({**run.started.given, **point.checksums})
+    is_current = can_replay(point)
+    if not is_current and point.state is not None and run.spec.task:
+        from ripieno.orchestrator.records.migrations.resumed_states import adapt_state
+        from ripieno.orchestrator.runs.lifecycle.task_facts import LocalTaskFacts
+
+        point = point._replace(state=adapt_state(run.recorded, point.state, run.values, LocalTaskFacts(run)))
+    if is_current or (
+        _has_irreplaceable_results(run.spec) and any(batch.decisions for batch in _read_batches(run, point))
+    ):
+        core = build_core(run.spec)
         try:
-            return _replay_from(run, point, run.journal.records(point.since), goes_back=False)
+            return _replay_from(run, core, point, run.journal.records(point.since), goes_back=not is_current)
         except DecisionMismatch as mismatch:
-            if mismatch.stored_version == mismatch.current_version:
+            if is_current and mismatch.stored_version == mismatch.current_version:
+                raise
+        except RunFailed as failed:
+            if is_current:  # the previous engine was killed before it recorded the failure
+                end_journal(run.journal, Ended("failed", failed.reason, "", core.state.decisions))
                 raise
     inputs = (record for record in run.journal.records(point.since) if _replaces_input(record))
-    return _replay_from(run, point, inputs, goes_back=True)
+    restored = _replay_from(run, build_core(run.spec), point, inputs, goes_back=True)
+    if run.spec.federate:
+        from ripieno.orchestrator.federate.repeated_rounds import charge_repeated_rounds
+
+        discarded = (
+            event for batch in _read_batches(run, point) for event in batch.events if isinstance(event, Result)
+        )
+        charge_repeated_rounds(run.spec, restored.core, discarded, name_release(run.recorded))
+    return restored
+
+
+def _has_irreplaceable_results(spec: Spec) -> bool:
+    """Return whether the results are those of users' programs or of real sites, or cost privacy."""
+    if spec.verb == "federate" and (federate := spec.federate):
+        return bool(federate.has_real_sites or federate.privacy or federate.local.privacy)
+    return spec.command is not None or spec.searches_objective
+
+
+def _read_batches(run: OpenRun, point: RestorePoint) -> Iterator[EventBatch]:
+    return (record for record in run.journal.records(point.since) if isinstance(record, EventBatch))
 
 
 def _replaces_input(record: Record) -> bool:
     return isinstance(record, Kept) and all(ref.startswith(GIVEN) for ref in record.checksums)
 
 
-def _replay_from(run: OpenRun, point: RestorePoint, records: Iterable[Record], *, goes_back: bool) -> Restored:
-    core = build_core(run.spec)
-    run.values.register_checksums({**run.started.given, **point.checksums})
-    try:
-        lineage = restore(core, register_checksums(records, run.values), point, run.started.code)
-    except RunFailed as failed:  # the previous engine was killed before it recorded the failure
-        end_journal(run.journal, Ended("failed", failed.reason, "", core.state.decisions))
-        raise
+def _replay_from(
+    run: OpenRun, core: Core, point: RestorePoint, records: Iterable[Record], *, goes_back: bool
+) -> Restored:
+    kept: dict[Ref, str] = {}
+
+    def note_kept() -> Iterator[Record]:
+        for record in records:
+            kept.update(record.checksums if isinstance(record, Kept) else {})
+            yield record
+
+    lineage = restore(core, note_kept(), point, run.started.code)
+    run.values.register_checksums(kept)  # only now, or repeated work would replace the files of a failed replay
     needed = {ref for ref in find_live_refs(core) if is_restored(ref)}
     run.shared.remove(set(run.shared.names()) - needed)  # drop a killed engine's unreferenced values
     return Restored(core, lineage.plan(needed, run.values, find_idle_refs(core, run.values)), goes_back)
@@ -129,6 +173,17 @@ def log_repeated_work(run: OpenRun, core: Core) -> None:
             steps, ended_s = steps + len(record.actions.closed), record.batch.now_s
     repeated_s = round(ended_s - core.state.now_s, 1)
     Warn.RECOVERED.emit("resumed_from_snapshot", results=results, steps=steps, repeated_s=repeated_s)
+    if results and (trials := _list_repeated_trials(run, core)):
+        Warn.RECOVERED.emit("trials_repeated", trials=", ".join(map(str, trials)))
+
+
+def _list_repeated_trials(run: OpenRun, core: Core) -> list[int]:
+    """Return the trials that have ended according to the run's outcomes, but not in the core's state."""
+    if not isinstance(core.strategy, SteeredSearch):
+        return []
+    kept = {number for number, trial in core.strategy.trials.items() if trial.status is not Status.RUNNING}
+    rows = read_stored_trials(run.files).rows
+    return [row.trial for row in rows if row.status != Status.RUNNING and row.trial not in kept]
 
 
 def require_same_data(watch: DataWatch, executor: DirectExecutor) -> None:

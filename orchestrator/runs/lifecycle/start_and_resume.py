@@ -12,8 +12,7 @@ from typing import Protocol, TypeAlias
 from ripieno.orchestrator.engine.core.engine_interfaces import Observer
 from ripieno.orchestrator.engine.storage.private_working_directory import PrivateDirectory
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
-from ripieno.orchestrator.records.migrations.first_release import is_first_release
-from ripieno.orchestrator.records.stored_run_reader import RecordedRun, read_run
+from ripieno.orchestrator.records.stored_run_reader import RecordedRun
 from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle import run_lifecycle
@@ -24,8 +23,7 @@ from ripieno.orchestrator.runs.lifecycle.multi_stage_run import resume_chain, ru
 from ripieno.orchestrator.runs.lifecycle.stop_signal import NeverStop, Stop, StopBeforeRestart
 from ripieno.orchestrator.runs.location.decision import choose_location
 from ripieno.orchestrator.runs.location.entry_points import STORED_RUN, Call
-from ripieno.orchestrator.runs.preflight import check
-from ripieno.orchestrator.runs.preflight.check_cluster_capacity import make_capacity_check, require_capacity
+from ripieno.orchestrator.runs.preflight.check_cluster_capacity import require_capacity
 from ripieno.orchestrator.runs.verb_registry import get_verb
 from ripieno.orchestrator.runtime.environment.environment_activation import activate_environment
 from ripieno.orchestrator.runtime.user_code.callback_api import Callback
@@ -82,8 +80,6 @@ def resume_run(
     Raises:
         NoPlace: The cluster cannot hold the run. See also `run_lifecycle.resume`.
     """
-    if is_first_release(run.files):
-        return _continue_first_release(run, prestart, watch)
     ensure_hash_seed(run.started.hash_seed)
     folder, before = run.files.path, load_outcome(run.files.path)
     if before is None or before.outcome != "done":
@@ -104,29 +100,6 @@ def resume_run(
                 folder, run.spec.resources, do=partial(engine.run_stage, run.spec), fork_server=prestart.fork_server
             )
         return engine.resume(run.spec, folder)
-
-
-def _read_started(files: RunFolder) -> RecordedRun | None:
-    return read_run(files.path) if has_started(files) else None
-
-
-def _continue_first_release(run: RecordedRun, prestart: Prestart, watch: RunWrapper) -> Outcome:
-    """Finish a run of release 06598dc as a new run, or resume that new run if it exists."""
-    from ripieno.orchestrator.runs.compat.first_release_resume import name_successor, plan_remainder
-
-    outcome = load_outcome(run.files.path)
-    if outcome is not None and outcome.outcome == "done":
-        return watch(run.spec, lambda observers, stop: outcome)
-    successor = RunFolder(run.files.path.with_name(name_successor(run.files.run)))
-    if (continued := _read_started(successor)) is not None:
-        spec = continued.spec.model_copy(update={"resources": run.spec.resources})
-        return resume_run(continued._replace(spec=spec), prestart, watch=watch)
-    return launch_run(
-        check(plan_remainder(run, _read_started), (), make_capacity_check(prestart), cluster=prestart),
-        prestart,
-        name=successor.run,
-        watch=watch,
-    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
@@ -88,6 +88,11 @@ class LocalTask:
         return isolate_user_code()(
             with_resident_outputs(route_to_gang(execute_by_role, make_gang_executor(training, values)), values)
         )
+
+    @isolate_user_code()
+    def inspect[T](self, read: Callable[[Context], T]) -> T:
+        """Return what a function reads from the task's context."""
+        return read(self._context)
 
     @isolate_user_code()
     def samples(self, split: Split) -> int:

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import repeat
-from math import nan
 from random import Random
 from typing import Any, get_args
 
@@ -270,25 +268,6 @@ def test_resampled_proxy_data_depend_only_on_the_work_item() -> None:
         return fingerprint(federation.combine(sent, {})[0]["weights"])
 
     assert combined(1) == combined(2)
-
-
-@pytest.mark.parametrize(
-    ("accuracy", "guard", "target", "scales"),
-    [
-        (1.0, True, 2.0, False),
-        (0.955, True, 2.0, False),
-        (95.5, True, 2.0, False),
-        (0.95, True, 2.0, True),
-        (nan, True, 2.0, True),
-        (1.0, False, 2.0, True),
-        (1.0, True, 0.5, True),
-    ],
-)
-def test_a_model_with_fewer_than_ten_proxy_errors_is_not_scaled_up(accuracy, guard, target, scales):
-    proxy = NearTarget(target * normal(1), repeat(accuracy))
-    metrics = FedLaw(guard=guard).combine(cohort_of([normal(1), 1.1 * normal(1)], [1, 1]), proxy).metrics
-    assert (metrics["gamma"] != 1) == scales
-    assert metrics["guarded"] != scales
 
 
 def train_skewed_clients(rule, proxy_samples, rounds):

@@ -178,10 +178,10 @@ def test_a_greedy_soup_is_no_worse_than_its_best_source() -> None:
         assert merging.chosen.metrics[split]["loss"] <= merging.best_source.metrics[split]["loss"]
 
 
-def test_only_the_chosen_model_and_the_best_source_are_tested() -> None:
+def test_only_the_chosen_model_and_its_baselines_are_tested() -> None:
     merging = MergeDriver(strategy(*ALL)).to_end().merging
     tested = [entry for entry in (*merging.sources, *merging.candidates) if "test" in entry.metrics]
-    assert {id(entry) for entry in tested} == {id(merging.chosen), id(merging.best_source)}
+    assert {id(entry) for entry in tested} == {*map(id, (merging.chosen, merging.best_source, merging.equal_weights))}
 
 
 def test_a_parent_that_diverged_is_left_out() -> None:
@@ -210,7 +210,7 @@ def test_speculation_uses_only_idle_workers_and_is_not_reported() -> None:
         MergeDriver(strategy("greedy_soup"), workers=8).to_end(),
     )
     merges = [sum(work.kind == "merge" for work in play.works) for play in (alone, many)]
-    assert merges[0] == 3  # four parents: one best, three to try
+    assert merges[0] == 4  # four parents: one best, three to try, and all with equal weights
     assert merges[1] > merges[0]
     assert [entry.label for entry in many.merging.candidates] == [entry.label for entry in alone.merging.candidates]
 
@@ -313,7 +313,7 @@ def test_a_search_scores_all_candidates_on_a_subset_and_the_best_on_all_data(see
     evaluations = [work.params for work in play.works if work.kind == "evaluate"]
     assert sorted(request["start"] for request in evaluations if "drawn" in request) == [0] * 10 + [1000] * 10
     whole = [request for request in evaluations if "drawn" not in request and request["split"] == "validation"]
-    assert len(whole) == 5 * (len(play.merging.sources) + 3)
+    assert len(whole) == 5 * (len(play.merging.sources) + 3 + 1)  # and the merge with equal weights
     candidates = play.merging.candidates
     finalists = [entry for entry in candidates if entry.is_evaluated]
     worst, best = (pick(entry.rounds[0]["loss"] for entry in finalists) for pick in (max, min))

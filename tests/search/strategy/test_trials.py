@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from ripieno.orchestrator.engine.components import SEARCHERS
-from ripieno.orchestrator.engine.core.messages import Cause, Failure, Ref, Result, Row, Work, WorkResult
+from ripieno.orchestrator.engine.core.messages import NO_TIMEOUT_S, Cause, Failure, Ref, Result, Row, Work, WorkResult
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Float, Option, Parameter, Space
 from ripieno.orchestrator.engine.spaces.trial_score import dominates
 from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
@@ -355,14 +355,15 @@ def test_a_trial_prefers_the_worker_that_has_its_checkpoint() -> None:
 
 def test_the_work_timeout_grows_with_the_epochs_and_the_slowest_time_so_far() -> None:
     chains, plan = SegmentQueue(), replace(PLAN, every=4.0)
-    for key, end in enumerate((1.0, 8.0, 1.0)):
-        chains.begin(TrainingSegment(key, key, {}, end))
+    for key, (at, end) in enumerate(((1.0, 2.0), (1.0, 8.0), (1.0, 2.0), (0.0, 1.0))):
+        chains.begin(TrainingSegment(key, key, {}, end, at=at))
     first = chains.ask(0, plan)
     assert first.timeout_s is None  # no durations are known yet
     outputs = {"weights": Ref("0.weights"), "optimizer": Ref("0.optimizer")}
     chains.tell(WorkResult(first, Result(0, 1, "w", outputs, {}, 50.0, 50.0), 0.0))
-    assert chains.ask(1, plan).timeout_s == 100 * 50.0 * 4.0
+    assert chains.ask(1, plan).timeout_s == 100 * 50.0 * 3.0  # up to the next evaluation
     assert chains.ask(2, replace(plan, deadline=False)).timeout_s is None
+    assert chains.ask(3, plan).timeout_s == NO_TIMEOUT_S  # a new configuration may be much slower
 
 
 @pytest.mark.parametrize("method", ["random", "asha", "successive_halving", "pbt"])

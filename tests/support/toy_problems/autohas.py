@@ -65,7 +65,14 @@ def strategy(weights: Weights, late: bool, updates: int = 12) -> Autohas:
     return Autohas(settings)
 
 
-KINDS = {"candidate": _candidate, "share": _share, "trial": trial, "init": init, "evaluate": evaluate}
+KINDS = {
+    "candidate": _candidate,
+    "share": _share,
+    "trial": trial,
+    "init": init,
+    "evaluate": evaluate,
+    "chance_level": lambda *request: ({}, {}),  # a quadratic has none
+}
 
 CASES: Mapping[str, Case] = {
     "autohas-fresh, late ones used": Case(partial(strategy, "fresh", True), partial(make_quorum, "static", k=3), KINDS),

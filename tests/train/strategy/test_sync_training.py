@@ -255,7 +255,7 @@ def test_a_schedule_is_stepped_each_round_or_each_epoch() -> None:
     schedule = {"name": "StepLR", "step_size": 1}
     counts = {}
     for per in ("round", "epoch"):
-        run = Run(strategy(learning_rate=LearningRate(schedule=schedule, per=per)))  # type: ignore[arg-type]
+        run = Run(strategy(workers=4, learning_rate=LearningRate(schedule=schedule, per=per)))  # type: ignore[arg-type]
         counts[per] = [work.params["scheduled"]["count"] for work in run.list_requested("aggregate")]  # type: ignore[index, call-overload]
     assert counts["round"] == list(range(len(counts["round"])))
     assert counts["epoch"] == [0] * 6 + [1] * 6  # an epoch is 24 blocks, four a step

@@ -84,10 +84,10 @@ def average_personal(inputs: Mapping[str, Tensors], params: Mapping[str, Json], 
     means |= {PARAMETERS: gather_spans(weights[PARAMETERS], spans)} if spans else {}
     for name, mean in means.items():
         if mean.is_floating_point():
-            total = sum((own[name].double() for own in clients), request.count * mean.double())
+            total = sum((own.get(name, mean).double() for own in clients), request.count * mean.double())
             means[name] = (total / (request.count + len(clients))).to(mean.dtype)
         else:
-            means[name] = clients[-1][name]
+            means[name] = clients[-1].get(name, mean)
     averaged = personalize(layout, request.personal, weights, means)
     return {"weights": {name: tensor.clone() for name, tensor in averaged.items()}}, {}
 
