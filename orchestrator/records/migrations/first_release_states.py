@@ -61,7 +61,7 @@ def _convert_training(train: Train, old: Data) -> Data:
         "failures": {},
         "losses": {},
         "knees": {} if old["phase"] == "range" else old["knees"],
-        "batches": {"worth": float(old["step"])},
+        "batches": {"worth": float(old["step"]), "surplus": 0.0},
         "evaluation": _restart_evaluation(old["evaluation"]),
         "best": best | {"bar": best["value"]},
     }
