@@ -12,6 +12,8 @@ from msgspec import structs
 from ripieno._shared.run_format import FORMAT
 from ripieno.orchestrator.controller.engine_processes import LocalEngines
 from ripieno.orchestrator.controller.run_queue import Queue
+from ripieno.orchestrator.engine.core.messages import Answer
+from ripieno.orchestrator.engine.storage.order_files import create_order, write_answer, write_order
 from ripieno.orchestrator.records.stored_run_reader import list_stage_folders, read_run
 from ripieno.orchestrator.records.stored_specs import drop_format, parse_stored
 from ripieno.orchestrator.runs.client.run_status import Status
@@ -20,7 +22,7 @@ from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume
 from ripieno.trainers import make_deterministic
 from tests.compat.public_surface import invoke
 from tests.compat.resumed_work import Execution, StoredSnapshot, require_continuation
-from tests.compat.stored_releases import ALL, RELEASES, THIRD, Unpack, describe_cpu, list_interrupted, read_json
+from tests.compat.stored_releases import ALL, EIGHTH, RELEASES, THIRD, Unpack, describe_cpu, list_interrupted, read_json
 from tests.search.test_search_on_another_machine import change_samplers
 from tests.support.digits_runs import StopAfter, make_virtual_opener
 from tests.support.fork_server import get_fork_server
@@ -61,6 +63,16 @@ def test_a_resumed_run_goes_back_only_once(unpack: Unpack, executed: list[Execut
     assert resume(folder, open_pool=make_virtual_opener(), observers=[stop], stop=stop).outcome == "interrupted"
     assert resume(folder, open_pool=make_virtual_opener()).outcome == "done"
     require_continuation(snapshot, executed)
+
+
+def test_an_order_that_was_answered_after_the_snapshot_still_applies(unpack: Unpack) -> None:
+    run = read_run(unpack(EIGHTH, "tpe-killed") / "tpe-killed")
+    assert run.spec.search is not None
+    order = create_order("trials", run.spec.search.trials + 2)
+    write_order(run.files, order)
+    write_answer(run.files, order.id, Answer(True, ""))
+    assert read_json("resume", run.files.run)[-1]["outcome"] == "done"
+    assert len(read_trials(run.files)[1]) == order.value
 
 
 def test_a_stored_search_keeps_its_trials_with_a_sampler_that_suggests_other_values(

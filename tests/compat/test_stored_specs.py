@@ -70,7 +70,7 @@ def test_a_newer_format_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("number", range(1, FORMAT))
 def test_a_stored_spec_is_accepted_from_a_user_and_means_the_same(number: int) -> None:
-    stages = [{"federate": {"workers": 1}}, {"search": SIZES}]
+    stages = [{"federate": {"workers": 1}}, {"search": RATES}]
     stored = {"task": "a:B", "behavior": number, "seed": 5, "train": {"workers": 2}, "then": stages}
     before = json.dumps(stored)
     spec = parse_stored(stored)

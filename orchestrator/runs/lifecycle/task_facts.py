@@ -51,7 +51,7 @@ class LocalTaskFacts:
         def compare(context: Context) -> str:
             try:
                 if isinstance(context.task, HuggingFaceTask):
-                    arguments = self._run.spec.section.pick_example_model()
+                    arguments = self._run.spec.section.build_arguments
                     context.outline(arguments).layout.require_fits("the snapshot's weights", weights)
             except WeightsMismatch as mismatch:
                 return str(mismatch).rstrip(".")
