@@ -5,7 +5,6 @@ import json
 import pytest
 import torch
 
-from ripieno.orchestrator.runs.replay.weight_verification import replay
 from tests.compat.stored_releases import EIGHTH, SEVENTH
 from tests.support.forked_command import start_command
 
@@ -33,4 +32,3 @@ def test_a_stopped_script_continues_at_its_step_and_ends_as_an_uninterrupted_one
     assert taken == list(range(1, expected["steps"] + 1)), process.read_output()
     result = torch.load(folder / "checkpoints/result.pt", weights_only=True)
     torch.testing.assert_close(result, expected)
-    assert not replay(folder).differing

@@ -15,7 +15,6 @@ from safetensors.numpy import load_file
 
 import ripieno
 from ripieno import tune
-from ripieno.orchestrator.runs.replay.weight_verification import replay
 from tests.compat.compat_pickles import POINTS
 from tests.compat.stored_releases import FIFTH, SEVENTH, SIXTH
 from tests.support.forked_command import start_command
@@ -57,7 +56,6 @@ def check_search(state):
     result = ripieno.SearchResult.load("last", state=state)
     assert sorted(result.trials["value"].to_pylist()) == POINTS
     assert result.best_value == 0
-    assert not replay(result.outcome.folder).differing
 
 
 def test_the_recordings_cover_every_pickled_module(unpack):

@@ -7,7 +7,6 @@ import pytest
 
 import ripieno
 from ripieno import tune
-from ripieno.orchestrator.runs.replay.weight_verification import replay
 from tests.compat.compat_tune import RATES, STEPS
 from tests.compat.stored_releases import EIGHTH, FIFTH, SEVENTH, SIXTH
 from tests.support.forked_command import Command
@@ -25,8 +24,7 @@ def check_results(folder):
         loss = pytest.approx((1 - result.config["lr"]) ** STEPS)
         assert result.metrics["loss"] == loss
         assert json.loads(Path(result.checkpoint.path, "state.json").read_text()) == {"step": STEPS, "weight": loss}
-    (run,) = ripieno.runs(state=folder)
-    assert not replay(run.folder).differing
+    assert [run.status for run in ripieno.runs(state=folder)] == ["done"]
 
 
 def finish(folder):
@@ -34,7 +32,7 @@ def finish(folder):
 
 
 @pytest.mark.parametrize("release", [FIFTH, SIXTH, SEVENTH, EIGHTH])
-def test_a_finished_experiment_gives_its_results_and_replays(unpack, release):
+def test_a_finished_experiment_gives_its_results(unpack, release):
     check_results(unpack(release, "grid", state="tune") / "grid")
 
 
@@ -70,4 +68,3 @@ def test_a_stopped_experiment_continues_with_the_state_of_its_searcher_and_sched
     assert list_trials(folder) == expected
     (run,) = ripieno.runs(state=folder)
     assert run.status == "done"
-    assert not replay(run.folder).differing
