@@ -46,6 +46,13 @@ def describe_statistics(summary):
     return {"rounds": summary.rounds, "useful": summary.useful, "done": summary.done, "workers": workers}
 
 
+def describe_trace(recorded):
+    """Return what `simulate --trace` takes from a training: each step's loss, and each worker's gradient times."""
+    times_s = recorded.timings.gradients_s
+    totals = {worker: [len(times_s[worker]), sum(times_s[worker])] for worker in sorted(times_s)}
+    return {"losses": [step.loss for step in recorded.watch.steps], "gradients": totals}
+
+
 def replay_first_release(folder):
     """Describe a run with the code of 06598dc."""
     from orchestrator.assemble import core_of
@@ -75,6 +82,7 @@ def replay(folder):
     from ripieno.orchestrator.errors import RunFailed
     from ripieno.orchestrator.runs.replay.journal_replay import build_replay_core, replay_actions
     from ripieno.orchestrator.runs.replay.stored_run_reader import read_run
+    from ripieno.orchestrator.runs.simulation.recorded_timings import read_recorded_run
     from ripieno.orchestrator.runs.statistics.run_statistics import Summary
     from ripieno.orchestrator.runtime.models.stored_trials import read_stored_trials
 
@@ -88,6 +96,8 @@ def replay(folder):
             batches.append(pair)
             summary.observe(*pair)
     found = describe_batches(batches) | {"statistics": describe_statistics(summary)}
+    if run.spec.train and run.spec.train.late != "interrupt" and found["closed"]:
+        found["trace"] = describe_trace(read_recorded_run(folder, run.spec))
     if run.spec.search:
         stored = read_stored_trials(RunFolder(folder))
         curves = {number: msgspec.msgpack.decode(points) for number, points in stored.log.points.items()}
