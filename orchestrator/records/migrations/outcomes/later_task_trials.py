@@ -55,8 +55,8 @@ class LaterTaskTrials(Reader):
         self._pauses = Pauses(run.spec)
         state = get_selection(start)
         chains = state.get("confirmation", {}).get("chains", {}) if search.autohas else state.get("chains", {})
-        next_id = start.parts[0] if "finale" in start.strategy and "next_id" not in start.strategy else start.strategy
-        self._queue = SegmentQueue(search, next_id.get("next_id", 1), chains)
+        counter = start.parts[0] if "finale" in start.strategy and "next_id" not in start.strategy else start.strategy
+        self._queue = SegmentQueue(search, counter.get("next_id", 1), chains)
         self._is_over = state.get("phase") in ("confirm", "test") and not search.autohas
         self._limit = len(list_inherited(search)) + (state.get("steering", {}).get("trials") or search.trials)
         self._is_followed = True  # the requests so far are known

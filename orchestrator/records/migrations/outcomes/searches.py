@@ -53,7 +53,8 @@ class TaskSearch(Reader):
         self._trials = trials
         self._pauses = Pauses(run.spec)
         self._final = run.newest.strategy
-        self._brackets = run.newest.parts[0].get("members", []) if self._search.method.name == "hyperband" else []
+        has_brackets = self._search.method.name == "hyperband" and run.newest.parts
+        self._brackets = run.newest.parts[0].get("members", []) if has_brackets else []
         state, table = start.strategy, load_table(start, self._search)
         self._evaluations = EvaluationRows(run, state.get("samples", {}))
         self._steps: int = state.get("steps", 0)

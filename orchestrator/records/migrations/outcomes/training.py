@@ -119,8 +119,10 @@ class Steps(Reader):
 
     def _add_gradient(self, job: Job) -> None:
         self._control.clear()
-        if self._has_replicas and job.latest.resumes > self._resumes:
-            self._reload(job)
+        if self._has_replicas:
+            job.send_at(job.latest)  # since its previous gradient, its worker has been busy with the group
+            if job.latest.resumes > self._resumes:
+                self._reload(job)
         if self._repeats:
             job.counts = Counts.ASIDE
             return
