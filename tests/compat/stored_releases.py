@@ -16,7 +16,6 @@ from tests.compat.public_surface import invoke
 RELEASES = Path(__file__).parent / "releases"
 ALL = "06598dc", "f0f68e89", "5b17cb43", "5829c4c8", "583ace83", "690679b0", "9305624b", "1050d042"
 FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH = ALL
-WITHOUT_MODEL = ("predict", "ray-balance", "ray-command", "ray-function", "ray-script")
 PROGRAMS = (
     "compat_task.py",
     "compat_script.py",

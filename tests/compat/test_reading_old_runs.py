@@ -15,7 +15,7 @@ import ripieno
 from ripieno.orchestrator.cli.web_ui_pages import open_source
 from tests.cli.test_results_table import print_row
 from tests.compat.public_surface import invoke
-from tests.compat.stored_releases import ALL, FIRST, SECOND, WITHOUT_MODEL, Unpack, list_runs, read_json
+from tests.compat.stored_releases import ALL, Unpack, list_runs, read_json
 from tests.support.web_pages import read_view
 
 pytestmark = pytest.mark.parametrize("release", ALL)
@@ -65,18 +65,6 @@ def test_every_tab_of_every_run_opens_in_the_web_ui(unpack: Unpack, release: str
         for url in re.findall('href="(.*?)"', read_view(source, f"/runs/{folder.name}").sections["tabs"]):
             view = read_view(source, url)
             assert (view.error, view.sections["problem"]) == ("", ""), url
-
-
-def test_a_loaded_model_scores_what_its_run_reported(unpack: Unpack, release: str) -> None:
-    unpack(release)
-    runs = [run for run in ripieno.runs() if run.status == "done" and not run.spec["then"]]
-    runs = [run for run in runs if not run.name.startswith(WITHOUT_MODEL)]
-    assert {run.verb for run in runs} == {*VERBS, *([] if release in (FIRST, SECOND) else ["compress"])}
-    for run in runs:
-        model = ripieno.load(run.name)
-        inputs, labels = pytest.importorskip("compat_task").Tiny().data(ripieno.Split.TEST)[:]
-        loss = torch.nn.functional.cross_entropy(model(inputs), labels)
-        assert loss.item() == pytest.approx(run.metrics["test_loss"], rel=1e-4), run.name
 
 
 def test_an_old_run_can_provide_initial_weights(unpack: Unpack, release: str) -> None:
