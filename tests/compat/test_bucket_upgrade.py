@@ -44,5 +44,4 @@ def test_a_stopped_run_continues_from_its_snapshot(tmp_path, keeps_disk):
         before = s3.read("runs/job/journal/segment-000002.log.gz")
         assert "snapshot_passed_over" not in machine.run(*RUN)
         assert (machine.folder / "runs/job/journal/segment-000002.log.gz").read_bytes() == before
-        machine.run("replay", "job")
         assert s3.list_keys("runs/job/model.safetensors")

@@ -15,6 +15,7 @@ from typing import get_args, get_type_hints
 import pytest
 
 from ripieno.cluster.launchers.ray_actor import Host
+from ripieno.orchestrator.runs.preflight.user_code_checks import OTHER_RELEASE
 from ripieno.orchestrator.search.trials.objective_function_runner import Failed, Loaded
 from tests.compat.release_installation import ROOT
 from tests.controller.test_nodes import CODE
@@ -172,7 +173,7 @@ def test_a_released_entry_point_exists(name):
         *product(["9305624b"], [*SPECS, "tune"]),
     ],
 )
-def test_a_releases_engine_finishes_on_upgraded_nodes(ray_cluster, tmp_path, commit, verb):
+def test_a_releases_engine_finishes_on_upgraded_nodes_unless_it_has_a_task(ray_cluster, tmp_path, commit, verb):
     archive = shutil.which("git") and subprocess.run(
         ["git", "archive", commit], cwd=ROOT, capture_output=True, check=False
     )
@@ -195,4 +196,8 @@ def test_a_releases_engine_finishes_on_upgraded_nodes(ray_cluster, tmp_path, com
         text=True,
         check=False,
     )
-    assert (engine.returncode, engine.stdout.count("Traceback")) == (0, 0), engine.stdout[-3000:]
+    if verb == "train":  # today's workers would compute other values than it expects
+        assert engine.returncode != 0
+        assert OTHER_RELEASE.message in engine.stdout, engine.stdout[-3000:]
+    else:
+        assert (engine.returncode, engine.stdout.count("Traceback")) == (0, 0), engine.stdout[-3000:]
