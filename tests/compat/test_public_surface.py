@@ -31,17 +31,17 @@ LISTS = {
 RESPELLED = {
     (FIRST, "orchestrator:Spec"): ["threads"],  # still 1, unless a worker reserves several cores
     (FIRST, "trainers.merging:Kept.put"): ["name", "made"],  # takes both forms by position
-    ("5b17cb43", "ripieno:Spec"): ["behavior"],  # Ripieno's own record, which is now `format`
-    ("5829c4c8", "ripieno:Spec"): ["behavior"],
-    ("583ace83", "ripieno:Spec"): ["behavior"],
-    ("690679b0", "ripieno:Spec"): ["behavior"],
-    ("9305624b", "ripieno:Spec"): ["behavior"],
-    ("1050d042", "ripieno:Spec"): ["behavior"],
 }
 """Signatures that cannot be spelled as both releases had them; `test_a_program_of_the_first_release_runs` has calls."""
 
-REMOVED = {"trainers:Context.balanced"}
-"""Names that the manual of 0.6.0 does not show."""
+REMOVED = {
+    "trainers:Context.balanced",
+    "ripieno:Spec.behavior",
+    "ripieno.extending:Space.legacy_constraints",
+    "ripieno.extending:Evidence.forgets_first_step",
+    "ripieno.extending:Evidence.follows_stragglers",
+}
+"""Attributes, and their parameters, that the manual of 0.6.0 does not show."""
 
 
 def find_breaks(before: str, now: str) -> Iterator[str]:
@@ -79,7 +79,10 @@ def test_documented_imports_take_the_same_calls(release: str) -> None:
     before, now = RECORDED[release]["objects"], public_surface.describe_objects(RECORDED[release]["documented"])
     missing = dict.fromkeys(before.keys() - now.keys() - REMOVED, "is missing")
     callables = (name for name in before.keys() & now.keys() if before[name] is not None)
-    changed = {name: list(find_breaks(before[name], now[name] or "")) for name in callables}
+    changed = {
+        name: [one for one in find_breaks(before[name], now[name] or "") if f"{name}.{one}" not in REMOVED]
+        for name in callables
+    }
     assert (
         missing | {name: breaks for name, breaks in changed.items() if breaks != RESPELLED.get((release, name), [])}
         == {}
