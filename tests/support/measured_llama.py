@@ -39,6 +39,6 @@ class UnloadableLora(MeasuredLora):
     """Its weights fit neither in this machine's memory nor in the stand-in's, which is the same."""
 
     def model(self, **arguments: Any) -> Any:
-        if type(probe := torch.empty(0)) is torch.Tensor and not probe.is_meta:
+        if not torch.nn.Linear(4096, 4096).weight.is_meta:
             raise torch.OutOfMemoryError("CUDA out of memory")
         return super().model(**arguments)

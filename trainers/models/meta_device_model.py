@@ -74,7 +74,7 @@ def build_for_shapes(task: Task, arguments: Mapping[str, Any], seed: int) -> nn.
     """Build a model of which only the shapes matter, without reading its checkpoint if `Task.model` allows that."""
     attributes = dict(vars(task))
     try:
-        with _UnreadCheckpoints():
+        with _UnreadCheckpoints(), patch.dict(os.environ, USE_HUB_KERNELS="NO"):  # transformers has none for meta
             return _MetaBuild().run(task, arguments, seed)
     except Exception:  # it may need the values; any other error is raised again below
         vars(task).clear()

@@ -43,6 +43,7 @@ def make_environment(
         pytest.skip("the stand-in GPU needs a newer torch")
     options = {CPU_RNG: int(cpu_rng), MEMORY_BYTES: memory_bytes, MODEL_NAME: model_name}
     return {
+        "USE_HUB_KERNELS": "NO",  # transformers would look for some, and reject the device type
         "PYTHONPATH": os.pathsep.join(filter(None, [*PATHS, os.environ.get("PYTHONPATH")])),
         "RAY_OVERRIDE_RESOURCES": json.dumps({"GPU": gpus}),
         **{name: str(value) for name, value in options.items() if value},
