@@ -11,12 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.spaces.search_space import Config
+from ripieno.orchestrator.engine.storage.run_folder import TRIALS as TRIALS
 
 if TYPE_CHECKING:
     import pyarrow as pa
-
-TRIALS = "trials.arrow"
-"""File name of the table in the results folder."""
 
 MAX_METRIC_COLUMNS = 1000
 

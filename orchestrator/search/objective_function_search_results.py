@@ -16,7 +16,6 @@ from ripieno.orchestrator.records.trial_table_rows import TRIALS, TrialRow
 from ripieno.orchestrator.runtime.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.search.ended_trials import build_trial_run
 from ripieno.orchestrator.search.failed_leaders import find_failed_leaders, summarize_failed_leaders, tag_failed_leaders
-from ripieno.orchestrator.search.results.trial_file_delivery import deliver_trial_files
 from ripieno.orchestrator.search.strategy.objective_function_search import ObjectiveTrials
 from ripieno.orchestrator.search.strategy.search_limits import warn_of_failed_majority
 from ripieno.orchestrator.search.strategy.trial_records import Status, count_causes
@@ -52,6 +51,7 @@ def write_objective_results(finished: FinishedRun) -> Results:
         write_importance,
         write_trial_files,
     )
+    from ripieno.orchestrator.search.results.trial_file_delivery import deliver_trial_files
 
     strategy, search, folder = finished.strategy, get_search_section(finished.spec), finished.files.results
     assert isinstance(strategy, ObjectiveTrials)

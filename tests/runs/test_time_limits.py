@@ -318,7 +318,7 @@ def test_exchanges_that_take_almost_the_first_timeout_never_time_out():
 def test_each_hanging_segment_of_a_quick_trial_times_out():
     segments = SegmentQueue()
     segments.epoch_s = 0.01
-    segments.begin(TrainingSegment(0, 0, {}, 1.0))
+    segments.begin(TrainingSegment(0, 0, {}, 2.0, at=1.0))  # a trial's first segment has no timeout
     check_times_out(segments.ask(0, PLAN), MIN_TIMEOUT_S)
 
 

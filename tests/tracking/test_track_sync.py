@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from shutil import copytree
+from shutil import copytree, ignore_patterns, rmtree
 
 import pytest
 from mlflow import MlflowClient
@@ -14,8 +14,9 @@ from ripieno.cluster.forkserver import Child
 from ripieno.orchestrator.engine.journal.code_version import get_code_version
 from ripieno.orchestrator.engine.journal.file_journal import FileJournal
 from ripieno.orchestrator.engine.journal.reader import JournalReader
-from ripieno.orchestrator.engine.journal.records import Ended, Record, Started
+from ripieno.orchestrator.engine.journal.records import Ended, Started
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
 from ripieno.orchestrator.runs.replay.journal_replay import replay_actions
 from ripieno.orchestrator.runs.replay.mlflow_sync import sync_tracking
@@ -36,16 +37,6 @@ def tracked(state: Path) -> Spec:
 
 def make_spec(state: Path) -> Spec:
     return Spec.model_validate({**digits_spec(state).model_dump(mode="json"), "tracking": {"experiment": "digits"}})
-
-
-def rewrite_as_other_version(record: Record, run: str, ending: str) -> Record:
-    """Rewrite a run as if by a version with another `full` quorum, or without this kind of work."""
-    if isinstance(record, Started):
-        spec = make_spec(Path("runs")).model_dump(mode="json")
-        if ending == "none that fit":
-            spec["train"]["quorum"] = {"static": {"k": 2}}
-        return record._replace(run=run, spec={**spec, "state": record.spec["state"]})
-    return record._replace(decisions="others") if isinstance(record, Ended) else record
 
 
 @contextmanager
@@ -136,19 +127,28 @@ def require_whole(client: MlflowClient, folder: Path) -> None:
     assert all(key.startswith(("run/", "loss")) for key in at_the_ends)
 
 
-@pytest.mark.parametrize("ending", ["other decisions", "none that fit"])
-def test_metrics_that_this_version_would_not_reproduce_are_not_sent(unheard: Path, ending: str) -> None:
-    files = RunFolder(unheard.with_name(f"r-{ending.replace(' ', '-')}"))
-    files.path.mkdir()
-    copytree(unheard / "results", files.results)
-    for file in ("final.msgpack", "model.safetensors", "example.safetensors"):
-        (files.path / file).write_bytes((unheard / file).read_bytes())
+def copy_run(folder, name):
+    files = RunFolder(folder.with_name(name))
+    copytree(folder, files.path, ignore=ignore_patterns("journal", "mlflow.json", "outcome.json", "tracking.log"))
     with closing(FileJournal(files.journal, files.run)) as journal:
-        for record in JournalReader(RunFolder(unheard).journal, "r-1").records():
-            journal.append(rewrite_as_other_version(record, files.run, ending))
+        for record in JournalReader(RunFolder(folder).journal).records():
+            if isinstance(record, Started | Ended):
+                journal.append(record._replace(run=name) if isinstance(record, Started) else record)
+    return files
+
+
+def test_metrics_are_sent_without_the_journals_events(unheard: Path) -> None:
+    report = sync_tracking(copy_run(unheard, "r-outcomes").path)
+    history = MlflowClient(sqlite_uri(unheard.parent.parent)).get_metric_history(str(report.mlflow_run_id), "round_s")
+    assert (report.complete, len(history)) == (True, load_outcome(unheard).rounds)
+
+
+def test_outcomes_that_are_lost_are_named_and_the_rest_is_sent(unheard: Path) -> None:
+    files = copy_run(unheard, "r-lost")
+    rmtree(files.outcomes)
     report = sync_tracking(files.path)
     assert not report.complete
-    assert all(part in report.message for part in ("training metrics", files.run))
+    assert all(part in report.message for part in ("outcomes", files.run))
     client = MlflowClient(sqlite_uri(unheard.parent.parent))
     run = client.get_run(str(report.mlflow_run_id))
     assert "round_s" not in run.data.metrics

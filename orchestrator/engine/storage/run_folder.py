@@ -29,6 +29,9 @@ PARTS = ("values", "kept", "checkpoints", AUTOSAVE_PART)
 SCRIPT_TASKS = "_tasks"
 """The subfolder, in the state folder, of the tasks that `ripieno.merge` generates. No run can have this name."""
 
+TRIALS = "trials.arrow"
+"""The file, in the results folder, with a search's table."""
+
 LEASES = "leases"
 """The subfolder, in the storage, of the engines' claims to the run."""
 

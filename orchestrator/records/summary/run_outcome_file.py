@@ -12,13 +12,12 @@ from typing import Any
 import msgspec
 
 from ripieno.orchestrator.engine.journal.records import Ended
-from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.engine.storage.run_folder import TRIALS, RunFolder
 from ripieno.orchestrator.engine.storage.safe_file_writes import read_file, write_durably
 from ripieno.orchestrator.errors import JournalDamaged, UnsupportedRelease
 from ripieno.orchestrator.records.migrations.first_release import complete_unsealed_outcome
 from ripieno.orchestrator.records.summary.model_hash_verification import hash_journal_end, read_end_record
 from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
-from ripieno.orchestrator.records.trial_table_rows import TRIALS
 
 SEAL = "seal"
 """JSON key of two SHA-256 checksums: one of the outcome's fields, one of the journal end that they describe."""
