@@ -7,12 +7,10 @@ from math import nan
 from pathlib import Path
 from typing import Any
 
-from ripieno.orchestrator.engine.core.messages import Ref
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.journal.segment_file_format import NO_JOURNAL_ID
-from ripieno.orchestrator.engine.storage.file_store import Storage
-from ripieno.orchestrator.engine.storage.run_folder import RunFolder, locate_part
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 
 LIBRARIES = re.compile(r"/lib(64)?/python3[.\d]*(\.zip|/lib-dynload)?$|/(site|dist)-packages(/|$)")
 
@@ -32,13 +30,6 @@ def complete_start_record(files: RunFolder, started: Started) -> Started:
         return started
     user_paths = tuple(path for path in started.paths if not LIBRARIES.search(path))
     return started._replace(folder=str(Path.cwd()), paths=user_paths, code=started.code._replace(version="0.1.0"))
-
-
-def find_checksums(files: RunFolder, storage: str | None) -> dict[Ref, str]:
-    """Return the checksums of the stored values, which the first release recorded only in their file names."""
-    names = (name for part in ("values", "kept") for name in Storage(locate_part(part, storage, files)).names())
-    parts = (name.removesuffix(".safetensors").rpartition(".") for name in names)
-    return {Ref(ref): checksum for ref, _, checksum in parts}
 
 
 def complete_unsealed_outcome(files: RunFolder, content: dict[str, Any]) -> dict[str, Any] | None:

@@ -10,6 +10,9 @@ from collections.abc import Mapping
 from math import ceil
 from typing import Any
 
+from ripieno.orchestrator.engine.core.messages import Ref
+from ripieno.orchestrator.engine.storage.file_store import Storage
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder, locate_part
 from ripieno.orchestrator.records.migrations.first_release_searches import convert_autohas, convert_trials
 from ripieno.orchestrator.spec import Merge, Spec, Train
 
@@ -154,3 +157,10 @@ def _convert_merge(merge: Merge, old: Data) -> Data:
 
 def _forget_results(entry: Mapping[str, Any]) -> Data:
     return {**entry, "asked": False, "evaluation": None, "metrics": {}, "predicting": False, "predictions": ""}
+
+
+def find_checksums(files: RunFolder, storage: str | None) -> dict[Ref, str]:
+    """Return the checksums of the stored values, which the first release recorded only in their file names."""
+    names = (name for part in ("values", "kept") for name in Storage(locate_part(part, storage, files)).names())
+    parts = (name.removesuffix(".safetensors").rpartition(".") for name in names)
+    return {Ref(ref): checksum for ref, _, checksum in parts}

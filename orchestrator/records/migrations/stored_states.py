@@ -17,8 +17,11 @@ from typing import Any
 from ripieno._shared.run_format import FORMAT
 from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.journal.snapshots import RestorePoint
-from ripieno.orchestrator.records.migrations.first_release import find_checksums
-from ripieno.orchestrator.records.migrations.first_release_states import build_idle_core, convert_first_state
+from ripieno.orchestrator.records.migrations.first_release_states import (
+    build_idle_core,
+    convert_first_state,
+    find_checksums,
+)
 from ripieno.orchestrator.records.stored_run_reader import RecordedRun
 from ripieno.orchestrator.spec import Spec
 
