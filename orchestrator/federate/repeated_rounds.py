@@ -16,7 +16,9 @@ from ripieno.orchestrator.federate.inherited_privacy_loss import list_events, lo
 from ripieno.orchestrator.federate.strategy.global_model_versions import FederatedStrategy, GlobalModel
 from ripieno.orchestrator.federate.strategy.synchronous_rounds import Federation
 from ripieno.orchestrator.spec import Federate, Spec
+from ripieno.orchestrator.spec.federate_section import GaussianMechanism
 from ripieno.trainers.training.privacy_accounting import compute_epsilon
+from ripieno.trainers.weights.privacy_loss_metadata import Ledger
 
 
 def charge_repeated_rounds(spec: Spec, core: Core, discarded: Iterable[Result], writer: str) -> None:
@@ -53,7 +55,7 @@ def charge_repeated_rounds(spec: Spec, core: Core, discarded: Iterable[Result], 
 
 def _require_budgets(spec: Spec, federate: Federate, versions: GlobalModel, writer: str) -> None:
     prior = load_prior_record(spec)
-    planned = [
+    planned: list[tuple[str, GaussianMechanism | None, Ledger, float, int]] = [
         ("federate.privacy", federate.privacy, prior.clients, federate.part, federate.rounds + versions.repeated)
     ]
     for samples, repeated in versions.private_steps.repeated.items():

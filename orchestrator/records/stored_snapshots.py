@@ -30,4 +30,4 @@ def read_points(run: RecordedRun) -> Iterator[RestorePoint]:
         else:
             from ripieno.orchestrator.records.migrations.stored_states import migrate_point
 
-            yield migrate_point(run, point)
+            yield migrate_point(run.format, run.spec, run.files, point)

@@ -55,7 +55,7 @@ def _convert_training(train: Train, old: Data) -> Data:
     if old["phase"] == "init":
         return {"next_id": old["next_id"]}
     best = old["best"]
-    state = old | {
+    state: Data = old | {
         "asked_aside": old["phase"] in ("test", "done"),
         "asked": {},
         "published": True,

@@ -14,10 +14,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.engine_interfaces import Values
 from ripieno.orchestrator.engine.core.messages import Ref
-from ripieno.orchestrator.errors import UnsupportedRelease
 from ripieno.orchestrator.records.migrations.first_release_states import UNBOUNDED
 from ripieno.orchestrator.records.migrations.stored_states import State, find_training
-from ripieno.orchestrator.records.stored_run_reader import RecordedRun, name_release
+from ripieno.orchestrator.spec import Spec
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -28,6 +27,10 @@ MAX_STORED_ORDER = 1 << 20
 """Above this number of samples, format 3 changed the order of an epoch."""
 
 type Shape = tuple[int, ...]
+
+
+class NotConvertible(Exception):
+    """A snapshot's tensors do not fit today's model. The message says why."""
 
 
 class TaskFacts(Protocol):
@@ -45,36 +48,31 @@ class TaskFacts(Protocol):
         """Return why weights do not fit a Hugging Face task's model; "" if they do, or for any other task."""
 
 
-def adapt_state(run: RecordedRun, state: State, values: Values, task: TaskFacts) -> State:
+def adapt_state(stored_format: int, spec: Spec, state: State, values: Values, task: TaskFacts) -> State:
     """Return a copy of an earlier release's migrated state that fits today's model and order of samples.
 
     Converted tensors are added to `values`. Each loss is logged.
 
     Raises:
-        UnsupportedRelease: Some tensors cannot be converted.
+        NotConvertible: Some tensors cannot be converted.
         ValueMissing: Some are not stored.
     """
-    state, spec = deepcopy(state), run.spec
+    state = deepcopy(state)
     training = find_training(spec, state)
-    if run.format <= 1 and spec.search and not spec.search.autohas and (samples := state[1][0].get("samples")):
+    if stored_format <= 1 and spec.search and not spec.search.autohas and (samples := state[1][0].get("samples")):
         samples |= {split: task.count_samples(split) for split in ("train", "validation") if not samples.get(split)}
-    if run.format <= 2 and (spec.train or spec.federate):
+    if stored_format <= 2 and (spec.train or spec.federate):
         weights = state[1].get("versions", state[1]).get("weights", "")
         if weights in values and (problem := task.explain_other_head(values.get(weights))):
-            raise _refuse(run, f"its model's head is now built for the classes of the data, so {problem}")
-    if run.format <= 3 and spec.search and spec.search.autohas:
-        state = _unpack_shared_weights(run, state, values, task.list_shares())
+            raise NotConvertible(f"its model's head is now built for the classes of the data, so {problem}")
+    if stored_format <= 3 and spec.search and spec.search.autohas:
+        state = _unpack_shared_weights(spec, state, values, task.list_shares())
         training = find_training(spec, state)
     if training and training.get("phase") in ("gradients", "sending", "aggregate", "export", "judgement"):
         is_large = training["samples"]["train"] > MAX_STORED_ORDER
-        if (run.format <= 2 and is_large) or (run.format <= 7 and task.keeps_order()):
+        if (stored_format <= 2 and is_large) or (stored_format <= 7 and task.keeps_order()):
             _restart_epoch(training["blocks"], spec.train.epochs if spec.train else None)
     return state
-
-
-def _refuse(run: RecordedRun, problem: str) -> UnsupportedRelease:
-    fix = f"Install {name_release(run)} to finish the run, or start a new one"
-    return UnsupportedRelease(run.files.run, f"the run cannot be resumed: {problem}. {fix}")
 
 
 def _restart_epoch(blocks: dict[str, Any], epochs: float | None) -> None:
@@ -92,7 +90,7 @@ def _restart_epoch(blocks: dict[str, Any], epochs: float | None) -> None:
     Warn.RECOVERED.emit("epoch_restarted", epoch=epoch + 1, batches=repeated, because=because)
 
 
-def _unpack_shared_weights(run: RecordedRun, state: State, values: Values, shares: Sequence[Share]) -> State:
+def _unpack_shared_weights(spec: Spec, state: State, values: Values, shares: Sequence[Share]) -> State:
     """Divide each packed weight of AutoHAS into its blocks, such as attention's query, key and value.
 
     The largest architecture keeps its weights. A supernet stores them packed, so its tensors stay as they are.
@@ -107,17 +105,17 @@ def _unpack_shared_weights(run: RecordedRun, state: State, values: Values, share
         keys.setdefault(earlier_key, set()).add(key)
     renamed = {earlier: found for earlier, found in keys.items() if found != {earlier}}
     refs = {text for text in _iter_strings(state) if text.endswith(".shared")}
-    if not renamed or not (refs or find_training(run.spec, state)):
+    if not renamed or not (refs or find_training(spec, state)):
         return state
     for earlier, (key, *others) in renamed.items():
         if others or prod(unpacked[key]) != prod(packed[earlier]):
-            raise _refuse(run, f"its architectures now share the weight {earlier.split()[0]} in another way")
+            raise NotConvertible(f"its architectures now share the weight {earlier.split()[0]} in another way")
     for ref in refs:
         converted = {}
         for name, tensor in values.get(Ref(ref)).items():
             group, separator, earlier = name.rpartition("|")
             if earlier in renamed and tuple(tensor.shape) != packed[earlier]:
-                raise _refuse(run, f"its shared weight {earlier.split()[0]} lacks the largest architecture's size")
+                raise NotConvertible(f"its shared weight {earlier.split()[0]} lacks the largest architecture's size")
             (key,) = renamed.get(earlier, {earlier})
             converted[group + separator + key] = tensor.reshape(unpacked[key]) if earlier in renamed else tensor
         values.put(Ref(f"{ref}_blocks"), converted)

@@ -17,12 +17,12 @@ from typing import Any
 from ripieno._shared.run_format import FORMAT
 from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.journal.snapshots import RestorePoint
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.records.migrations.first_release_states import (
     build_idle_core,
     convert_first_state,
     find_checksums,
 )
-from ripieno.orchestrator.records.stored_run_reader import RecordedRun
 from ripieno.orchestrator.spec import Spec
 
 type State = list[Any]
@@ -30,11 +30,11 @@ type State = list[Any]
 UNKNOWN_CHECKSUM = -1.0
 
 
-def migrate_point(run: RecordedRun, point: RestorePoint) -> RestorePoint:
+def migrate_point(stored_format: int, spec: Spec, files: RunFolder, point: RestorePoint) -> RestorePoint:
     """Return an earlier release's snapshot with its state in today's format, and with the run's format."""
-    checksums = find_checksums(run.files, run.spec.storage) if isinstance(point.state, dict) else point.checksums
-    state = migrate_state(run.format, run.spec, point.state)
-    return point._replace(format=run.format, state=state, checksums=checksums)
+    checksums = find_checksums(files, spec.storage) if isinstance(point.state, dict) else point.checksums
+    state = migrate_state(stored_format, spec, point.state)
+    return point._replace(format=stored_format, state=state, checksums=checksums)
 
 
 def migrate_state(stored_format: int, spec: Spec, state: Json) -> Json:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import structlog
 
@@ -17,7 +17,7 @@ from ripieno.orchestrator.engine.outcomes.outcome_reading import OutcomeCursor
 from ripieno.orchestrator.engine.outcomes.outcome_records import HandledBatch
 from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import find_idle_refs, find_live_refs
 from ripieno.orchestrator.engine.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.errors import DecisionMismatch, JournalDamaged, RunFailed, ValueMissing
+from ripieno.orchestrator.errors import DecisionMismatch, JournalDamaged, RunFailed, UnsupportedRelease, ValueMissing
 from ripieno.orchestrator.records.stored_run_reader import name_release
 from ripieno.orchestrator.records.stored_snapshots import read_points
 from ripieno.orchestrator.records.stored_trials import read_stored_trials
@@ -72,6 +72,7 @@ def restore_core(run: OpenRun) -> Restored:
         RunFailed: The journal leads to a failure.
         DecisionMismatch: Other code wrote a snapshot that this code cannot load.
         ValueMissing: An input of the run no longer exists.
+        UnsupportedRelease: An earlier release's tensors cannot be converted.
     """
     _log_changes(run)
     cause = ""
@@ -101,10 +102,7 @@ def _restore_from(run: OpenRun, point: RestorePoint) -> Restored:
     run.values.register_checksums({**run.started.given, **point.checksums})
     is_current = can_replay(point)
     if not is_current and point.state is not None and run.spec.task:
-        from ripieno.orchestrator.records.migrations.resumed_states import adapt_state
-        from ripieno.orchestrator.runs.lifecycle.task_facts import LocalTaskFacts
-
-        point = point._replace(state=adapt_state(run.recorded, point.state, run.values, LocalTaskFacts(run)))
+        point = point._replace(state=_adapt_to_task(run, point.state))
     if is_current or (
         _has_irreplaceable_results(run.spec) and any(batch.decisions for batch in _read_batches(run, point))
     ):
@@ -128,6 +126,17 @@ def _restore_from(run: OpenRun, point: RestorePoint) -> Restored:
         )
         charge_repeated_rounds(run.spec, restored.core, discarded, name_release(run.recorded))
     return restored
+
+
+def _adapt_to_task(run: OpenRun, state: Any) -> Any:
+    from ripieno.orchestrator.records.migrations.resumed_states import NotConvertible, adapt_state
+    from ripieno.orchestrator.runs.lifecycle.task_facts import LocalTaskFacts
+
+    try:
+        return adapt_state(run.recorded.format, run.spec, state, run.values, LocalTaskFacts(run))
+    except NotConvertible as problem:
+        fix = f"Install {name_release(run.recorded)} to finish the run, or start a new one"
+        raise UnsupportedRelease(run.files.run, f"the run cannot be resumed: {problem}. {fix}") from problem
 
 
 def _has_irreplaceable_results(spec: Spec) -> bool:
