@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -113,7 +113,7 @@ def read_search_spec(files: RunFolder) -> Spec:
     return _parse_search(load_spec(files.spec))
 
 
-def _parse_search(stored: object) -> Spec:
+def _parse_search(stored: Any) -> Spec:
     try:
         return parse_stored(stored)
     except ValueError:
