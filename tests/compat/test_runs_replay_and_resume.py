@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from msgspec import structs
+from structlog.testing import capture_logs
 
 from ripieno._shared.run_format import FORMAT
 from ripieno.orchestrator.controller.engine_processes import LocalEngines
@@ -16,6 +17,7 @@ from ripieno.orchestrator.engine.core.messages import Answer
 from ripieno.orchestrator.engine.storage.order_files import create_order, write_answer, write_order
 from ripieno.orchestrator.records.stored_run_reader import list_stage_folders, read_run
 from ripieno.orchestrator.records.stored_specs import drop_format, parse_stored
+from ripieno.orchestrator.records.stored_trials import read_stored_trials
 from ripieno.orchestrator.runs.client.run_status import Status
 from ripieno.orchestrator.runs.lifecycle.run_folder_creation import describe_this_machine
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume
@@ -63,6 +65,19 @@ def test_a_resumed_run_goes_back_only_once(unpack: Unpack, executed: list[Execut
     assert resume(folder, open_pool=make_virtual_opener(), observers=[stop], stop=stop).outcome == "interrupted"
     assert resume(folder, open_pool=make_virtual_opener()).outcome == "done"
     require_continuation(snapshot, executed)
+
+
+@pytest.mark.parametrize("release", [THIRD, EIGHTH])
+def test_the_trials_that_ended_after_the_snapshot_are_named_and_run_again(unpack: Unpack, release: str) -> None:
+    run = read_run(unpack(release, "tpe-killed") / "tpe-killed")
+    stored = StoredSnapshot.read(run.files.path).strategy[0]["table"]["trials"]
+    kept = {int(number) for number, trial in stored.items() if trial.get("status", "running") != "running"}
+    ended = {row.trial for row in read_stored_trials(run.files).rows if row.status != "running"}
+    with capture_logs() as logs:
+        assert resume(run.files.path, open_pool=make_virtual_opener()).outcome == "done"
+    (named,) = (entry["trials"] for entry in logs if entry["event"] == "trials_repeated")
+    assert {*map(int, named.split(","))} == ended - kept
+    assert ended <= {row.trial for row in read_stored_trials(run.files).rows if row.status != "running"}
 
 
 def test_an_order_that_was_answered_after_the_snapshot_still_applies(unpack: Unpack) -> None:
