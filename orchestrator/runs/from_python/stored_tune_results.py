@@ -27,7 +27,14 @@ def read_analysis(folder: Path) -> TrialAnalysis:
     if stored.is_partial:
         Warn.DELAYED.issue(f"the search {folder.name} has not finished, so these are its trials so far", stacklevel=4)
     if not stored.log.experiment:
-        return _replay_analysis(folder)
+        analysis = _replay_analysis(folder)
+        if (lacking := len(stored.rows) - len(analysis.trials)) > 0:
+            Warn.RECOVERED.issue(
+                f"these results lack {lacking} trials that the search {folder.name} began after its last snapshot. "
+                f'SearchResult.load("{folder.name}", state="{folder.parent}", so_far=True) has all trials',
+                stacklevel=4,
+            )
+        return analysis
     get_objects = cache(lambda: _load_idle_advisor(folder).lifecycle.space.objects)
     codec = ValueCodec(load=lambda text, _: load_if_available(text, get_objects))
     experiment = load_record(stored.log.experiment, TuneExperimentRecord)
