@@ -63,6 +63,11 @@ VIRTUAL = {
     "personal": {"federate": {**FEDERATE, "personal": ["2.*"]}},
     "asha": {"search": SEARCH},
     "hyperband": {"search": {**SEARCH, "method": "hyperband"}},
+    "many-trials": {"task": "compat_task:Tiny", "search": {**SEARCH, "trials": 80, "batch_size": 120}},
+    "few-trials": {"task": "compat_task:Tiny", "search": {**SEARCH, "trials": 4}},
+    "diverging": {"task": "compat_task:Tiny", "search": {**SEARCH, "space": {"optimizer.lr": {"log": [0.01, 1e30]}}}},
+    "extended": {"search": {**SEARCH, "method": "hyperband", "extends": "asha"}},
+    "halving": {"search": {**SEARCH, "method": "successive_halving", "trials": 6}},
     "pareto": {"search": {**SEARCH, "method": "random", "epochs": 2, "objectives": {"seconds": "min"}}},
     "predict": {"predict": {"workers": 4, "start": "run:parts", "split": "train", "part_size": 70}},
 }

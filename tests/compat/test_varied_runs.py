@@ -52,7 +52,9 @@ def test_rows_rounds_and_trials_are_those_of_the_replay(oracle, monkeypatch, rea
             assert_same_trials(Path("runs", name), expected)
 
 
-@pytest.mark.parametrize("name", ["asha", "pareto", "ray-pruned"])
+@pytest.mark.parametrize(
+    "name", ["asha", "hyperband", "many-trials", "few-trials", "diverging", "extended", "pareto", "ray-pruned"]
+)
 def test_a_search_that_is_killed_before_its_first_snapshot_has_all_trials(oracle, name):
     for part in ("snapshots", "results"):
         shutil.rmtree(Path("runs", name, part))
@@ -61,10 +63,10 @@ def test_a_search_that_is_killed_before_its_first_snapshot_has_all_trials(oracle
 
 def test_results_without_a_known_trial_are_named_and_keep_their_values(oracle):
     for part in ("snapshots", "results"):
-        shutil.rmtree(Path("runs/hyperband", part))
-    found = read_outcomes(Path("runs/hyperband"))
+        shutil.rmtree(Path("runs/halving", part))
+    found = read_outcomes(Path("runs/halving"))
     assert len(found["problems"]) == 1
-    assert list_points(found["rows"], "trial_accuracy") == list_points(oracle["hyperband"]["rows"], "trial_accuracy")
+    assert list_points(found["rows"], "trial_accuracy") == list_points(oracle["halving"]["rows"], "trial_accuracy")
 
 
 def test_a_training_that_forgot_its_first_records_keeps_its_curves(oracle):

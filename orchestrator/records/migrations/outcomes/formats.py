@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from ripieno.orchestrator.engine.core.messages import EventBatch, Result
+from ripieno.orchestrator.engine.spaces.trial_score import WORST
 
 
 class Layout(NamedTuple):
@@ -22,6 +23,8 @@ class Layout(NamedTuple):
         hashes_decisions: Each event batch has the decision hash.
         names_splits: An evaluation's result has its split's fingerprint. Otherwise, only a run's last one is a test.
         counts_retraining: A search's metric `trials` includes its finished retraining runs.
+        has_rung_cutoff: ASHA never promotes a trial that once ranked far behind.
+        finishes_leader: ASHA trains its best trial to the end, however few the trials are.
         chosen_prefix: The prefix of the metric with the chosen configuration's mean value.
     """
 
@@ -32,11 +35,17 @@ class Layout(NamedTuple):
     hashes_decisions: bool = True
     names_splits: bool = True
     counts_retraining: bool = False
+    has_rung_cutoff: bool = True
+    finishes_leader: bool = False
     chosen_prefix: str = "chosen_"
 
 
 def _upgrade_first_state(state: dict[str, Any]) -> Any:
     strategy = state["strategy"]
+    parts = []
+    if "rungs" in (searcher := strategy.get("searcher", {})) and "running" in searcher:
+        running = {trial: (rung, WORST) for trial, rung in searcher["running"].items()}
+        parts.append({"brackets": [searcher["rungs"]], "running": running})
     strategy = strategy.get("trials") or strategy.get("autohas") or strategy
     if table := strategy.get("finale", strategy).get("table"):
         checkpoints, table["kept"] = table["kept"], {}
@@ -51,7 +60,7 @@ def _upgrade_first_state(state: dict[str, Any]) -> Any:
     history["rounds"] = {number: [opened_s, arrivals] for number, opened_s, *arrivals in history["rounds"]}
     placement["workers"] = {joined[0]: joined for joined in placement["workers"]}
     placement["flights"] = {str(flight[0][0]): flight for flight in placement["flights"]}
-    return [state, strategy]
+    return [state, [strategy, *parts]]
 
 
 def _upgrade_first_batch(batch: EventBatch) -> EventBatch:
@@ -74,10 +83,12 @@ _LAYOUTS: Mapping[int, Layout] = {
         hashes_decisions=False,
         names_splits=False,
         counts_retraining=True,
+        has_rung_cutoff=False,
         chosen_prefix="validation_",
     ),
     1: Layout(journals_configs=False),
     2: Layout(journals_configs=False),
+    8: Layout(finishes_leader=True),
 }
 
 

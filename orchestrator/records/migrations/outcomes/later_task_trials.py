@@ -1,21 +1,20 @@
 """The results that a Task's trials delivered after the newest snapshot.
 
 A result does not name its trial. But segments take turns in a fixed order, a new trial's configuration is journaled,
-and ASHA promotes by score. The choices of other searchers that pause trials cannot be followed.
+and ASHA and Hyperband promote by score. The choices of other searchers that pause trials cannot be followed.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort
 from collections import deque
-from itertools import pairwise
 from math import isfinite, nan
 from typing import Any
 
+from ripieno.orchestrator.engine.spaces.space_parsing import read_space
 from ripieno.orchestrator.records.migrations.outcomes.journal_window import Entry, Job, Reader
 from ripieno.orchestrator.records.migrations.outcomes.old_run import OldRun, OldSnapshot
+from ripieno.orchestrator.records.migrations.outcomes.promotions import Promotions
 from ripieno.orchestrator.records.migrations.outcomes.task_segments import (
-    CLOSE,
     Pauses,
     Segment,
     SegmentQueue,
@@ -28,6 +27,7 @@ from ripieno.orchestrator.records.migrations.outcomes.trial_table import (
     RUNNING,
     STOPPED,
     WAITING,
+    WORST,
     Checkpoint,
     Trial,
     TrialTable,
@@ -44,12 +44,16 @@ class LaterTaskTrials(Reader):
 
     Attributes:
         unassigned: The number of results whose trial is unknown.
+        assigned: The trial of each other result, by work id.
+        begun: The trials whose segments began, by the number of the event batch.
     """
 
     def __init__(self, run: OldRun, start: OldSnapshot, table: TrialTable) -> None:
         super().__init__(run, start)
         assert run.spec.search is not None
         self.unassigned = 0
+        self.assigned: dict[int, int] = {}
+        self.begun: dict[int, list[int]] = {}
         self._search = search = run.spec.search
         self._table = table
         self._pauses = Pauses(run.spec)
@@ -58,17 +62,17 @@ class LaterTaskTrials(Reader):
         counter = start.parts[0] if "finale" in start.strategy and "next_id" not in start.strategy else start.strategy
         self._queue = SegmentQueue(search, counter.get("next_id", 1), chains)
         self._is_over = state.get("phase") in ("confirm", "test") and not search.autohas
-        self._limit = len(list_inherited(search)) + (state.get("steering", {}).get("trials") or search.trials)
+        self._first = len(list_inherited(search))  # the searcher's first trial
+        planned = state.get("steering", {}).get("trials") or search.trials
+        self._limit = self._first + min(planned, read_space(search.space)[0].size)
         self._is_followed = True  # the requests so far are known
         placement = start.core.get("placement", {})
         self._busy = sum(int(work_id) in self._queue.running for work_id in placement.get("flights", ()))  # workers
         self._are_open = bool(self._busy)  # enough workers are ready for them to get work
         self._configs: deque[dict[str, Any]] = deque()
-        self._reached: dict[float, list[tuple[float, int]]] = {rung: [] for rung in self._pauses.rungs[:-1]}
-        self._waiting: dict[float, list[tuple[float, int]]] = {rung: [] for rung in self._reached}
-        for number, trial in table.trials.items() if search.method.name == "asha" else ():
-            for point in trial.points:
-                self._enter_rung(number, *point, waits=trial.status == WAITING and point == trial.points[-1])
+        self._promotions = None
+        if search.method.name in ("asha", "hyperband"):
+            self._promotions = Promotions(run.layout, start, self._pauses, self._limit - self._first)
 
     def observe(self, entry: Entry) -> None:
         attempts = [job for job in entry.arrived if job.id in self._queue.running]
@@ -100,6 +104,7 @@ class LaterTaskTrials(Reader):
             self.unassigned += "train_loss" in job.metrics and not self._is_over
             return
         segment, epochs, is_over = taken
+        self.assigned[job.id] = segment.key
         trial = self._table.trials[segment.key]
         trial.seconds += job.result.computed_s
         trial.ended_s, trial.worker = job.result.received_s, job.result.worker
@@ -115,49 +120,49 @@ class LaterTaskTrials(Reader):
         known = {"seconds": trial.seconds, **{k.removeprefix("validation_"): v for k, v in job.metrics.items()}}
         names = search.autohas.cost.targets if search.autohas and search.autohas.cost else search.objectives
         trial.others = {name: known[name] for name in names if isfinite(known.get(name, nan))} or trial.others
+        score = WORST if value is None else to_score(value, search.direction)
+        if self._promotions:
+            self._promotions.end(segment.key - self._first, score)
         if value is None:
             trial.status = FAILED if failure or job.result.outputs or "out_of_memory" in job.metrics else DIVERGED
             trial.cause = f"{failure.cause}: {failure.message}" if failure and not search.autohas else ""
             return
-        score = to_score(value, search.direction)
-        trial.status = DONE if segment.at >= self._pauses.rungs[-1] or search.autohas else WAITING
+        trial.status = DONE if segment.at >= self._pauses.brackets[0][-1] or search.autohas else WAITING
         trial.score = max(trial.score, score)
         if weights := job.result.outputs.get("weights"):
             self._table.kept.setdefault(segment.key, []).append(Checkpoint(segment.at, trial.config, score, weights))
             self._table.add_to_front(segment.key, search)
-        self._enter_rung(segment.key, segment.at, value, waits=bool(weights))
-
-    def _enter_rung(self, number: int, epochs: float, value: float, *, waits: bool) -> None:
-        if epochs in self._reached:
-            insort(self._reached[epochs], place := (-to_score(value, self._search.direction), number))
-            if waits:
-                insort(self._waiting[epochs], place)
 
     def _begin_segment(self, entry: Entry) -> bool:
         """Queue the segment that the searcher chose next. Return False if there is none, or if it is unknown."""
-        trials, rungs, method = self._table.trials, self._pauses.rungs, self._search.method.name
-        if method != "asha" and method not in FULL_BUDGET_METHODS:
+        trials, promotions = self._table.trials, self._promotions
+        if not promotions and self._search.method.name not in FULL_BUDGET_METHODS:
             self._is_followed = False
             return False
-        for rung, end in reversed([*pairwise(rungs)]):
-            waiting, reached = self._waiting[rung], self._reached[rung]
-            if waiting and bisect_left(reached, waiting[0]) < int(len(reached) / self._pauses.eta + CLOSE):
-                _, number = waiting.pop(0)
-                trials[number].status = RUNNING
-                self._queue.ready.append(Segment(number, end, rung))
-                return True
+        if promotions and (promoted := promotions.promote()):
+            return self._queue_segment(entry, *promoted)
         stored = self.start.parts[0].get("configs", ()) if self.start.parts else ()
+        begun = len(trials) - self._first
         is_unjournaled = not self.run.layout.journals_configs and len(trials) < self._limit
-        if self._configs or len(trials) < len(stored) or is_unjournaled:
-            config = self._configs.popleft() if self._configs else next(iter(stored[len(trials) :]), None)
+        if self._configs or begun < len(stored) or is_unjournaled:
+            config = self._configs.popleft() if self._configs else next(iter(stored[begun:]), None)
             self._table.unknown |= {len(trials)} if config is None else set()
-            self._queue.ready.append(Segment(len(trials), rungs[0]))
             trials[len(trials)] = Trial(config or {}, self._find_strategy_time_s(entry))
-            return True
+            return self._queue_segment(
+                entry, *promotions.begin(begun) if promotions else (begun, 0.0, self._search.epochs)
+            )
+        if promotions and len(trials) >= self._limit and (promoted := promotions.promote_leader()):
+            return self._queue_segment(entry, *promoted)
         self._is_over = not self._queue.running and (len(trials) >= self._limit or self._queue.next_id in self.jobs)
         for trial in trials.values() if self._is_over else ():
             trial.status = STOPPED if trial.status == WAITING else trial.status
         return False
+
+    def _queue_segment(self, entry: Entry, trial: int, start: float, end: float) -> bool:
+        self.begun.setdefault(entry.number, []).append(self._first + trial)
+        self._table.trials[self._first + trial].status = RUNNING
+        self._queue.ready.append(Segment(self._first + trial, end, start))
+        return True
 
     def _find_strategy_time_s(self, entry: Entry) -> float:
         """Return the arrival of the latest result of a trial or of "init"."""

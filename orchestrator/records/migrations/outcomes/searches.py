@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Mapping
 from math import inf, isclose
 
@@ -13,7 +13,8 @@ from ripieno.orchestrator.records.migrations.outcomes.evaluations import (
     is_evaluation_part,
     read_split_sizes,
 )
-from ripieno.orchestrator.records.migrations.outcomes.journal_window import Entry, Job, Reader
+from ripieno.orchestrator.records.migrations.outcomes.journal_window import Entry, Job, JournalWindow, Reader
+from ripieno.orchestrator.records.migrations.outcomes.later_task_trials import LaterTaskTrials
 from ripieno.orchestrator.records.migrations.outcomes.old_run import OldRun, OldSnapshot
 from ripieno.orchestrator.records.migrations.outcomes.step_metrics import select_hook_metrics
 from ripieno.orchestrator.records.migrations.outcomes.task_segments import (
@@ -52,9 +53,8 @@ class TaskSearch(Reader):
         self._search = run.spec.search
         self._trials = trials
         self._pauses = Pauses(run.spec)
+        self._has_budget = any((self._search.budget_s, self._search.budget_steps, self._search.budget_gpu_s))
         self._final = run.newest.strategy
-        has_brackets = self._search.method.name == "hyperband" and run.newest.parts
-        self._brackets = run.newest.parts[0].get("members", []) if has_brackets else []
         state, table = start.strategy, load_table(start, self._search)
         self._evaluations = EvaluationRows(run, state.get("samples", {}))
         self._steps: int = state.get("steps", 0)
@@ -63,6 +63,7 @@ class TaskSearch(Reader):
         self._epochs: float = state.get("epochs", 0.0)
         self._best = max((kept.score for kept in table.rank_checkpoints().values()), default=WORST)
         inherited = range(len(list_inherited(self._search)))
+        self._first = len(inherited)
         earlier = {number: trial for number, trial in table.trials.items() if number not in inherited}
         self._judged = {n for n, trial in earlier.items() if trial.status != RUNNING or trial.score > WORST}
         self._paused = {number for number, trial in earlier.items() if trial.status in (WAITING, STOPPED)}
@@ -73,6 +74,8 @@ class TaskSearch(Reader):
         self._unstarted = sorted(trials, key=lambda number: (trials[number].began_s, number), reverse=True)
         is_over = not any(trial.status in (RUNNING, WAITING) for trial in trials.values())
         self._ended_s = max((time_s for time_s, _ in self._last), default=inf) if is_over else inf
+        self._follower = LaterTaskTrials(run, start, load_table(start, self._search))  # it decides between equal values
+        deque(JournalWindow(self._follower).read(), maxlen=0)
         self._matched: dict[int, tuple[int, float, float]] = {}  # by work id: the trial, its epochs, and those added
         self._is_followed = True  # each result after the newest snapshot has a known trial
         self._confirmation: SegmentQueue | None = None
@@ -109,6 +112,8 @@ class TaskSearch(Reader):
         value = read_value(job, self._search)
         number = self._last.get((job.result.received_s, job.result.worker))
         options = self._by_value.get(value, []) if value is not None else []
+        if number is None and self._follower.assigned.get(job.id) in options:
+            number = self._follower.assigned[job.id]
         if number is None:
             fitting = (other for other in options if self._can_have(other, job))
             number = min(fitting, key=lambda other: self._rank_option(other, job), default=None)
@@ -142,7 +147,7 @@ class TaskSearch(Reader):
         return 2 * self._is_pause(number, trial.points[seen - 1][0]), self._freed.get(number, 0), number
 
     def _find_pause(self, number: int, epochs: float) -> float:
-        return self._pauses.find_next(epochs, self._brackets[number] if number < len(self._brackets) else 0)
+        return self._pauses.find_next(max(0, number - self._first), epochs)
 
     def _is_pause(self, number: int, epochs: float) -> bool:
         return isclose(self._find_pause(number, epochs * (1 - 1e-6)), epochs)
@@ -158,6 +163,8 @@ class TaskSearch(Reader):
                 self._begin_confirmation()
             if self._confirmation is not None and self._finished_runs == self._runs:
                 self._add_choice(entry)
+        if not self._has_budget:  # the follower does not know when that ends the promotions
+            self._paused.difference_update(self._follower.begun.get(entry.number, ()))
         for job in entry.sent:
             self._paused.discard(self._matched.get(job.id, (-1,))[0])
         self.follow_open_round(entry, 0)
@@ -169,7 +176,7 @@ class TaskSearch(Reader):
         metrics = select_hook_metrics(job.metrics) | ({} if value is None else {f"trial_{self._search.metric}": value})
         if self._confirmation is not None and (taken := self._confirmation.take(job)):
             segment, added, is_over = taken
-            self._epochs += added
+            self._epochs += added or job.succeeded * min(self._search.validate_every, segment.end - segment.at)
             self._finished_runs += is_over
             return {"trial_epochs": segment.at, **metrics}
         if job.id not in self._matched:

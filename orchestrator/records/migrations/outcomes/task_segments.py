@@ -66,7 +66,11 @@ def read_value(job: Job, search: Search) -> float | None:
 
 
 class Pauses:
-    """The epochs at which a built-in searcher compares its trials. `rungs` are those of successive halving."""
+    """The epochs at which a built-in searcher compares its trials.
+
+    Attributes:
+        brackets: The rungs of each bracket of successive halving. Only Hyperband has several.
+    """
 
     def __init__(self, spec: Spec) -> None:
         assert spec.search is not None
@@ -74,7 +78,8 @@ class Pauses:
         self._epochs = search.epochs
         name, options = search.method.name, search.method.options.model_dump()
         self.eta: float = options.get("eta", 3.0)
-        self.rungs = [self._epochs]
+        self.brackets = [[self._epochs]]
+        self._shares = [1.0]  # of the trials, by bracket
         self.stops_early = name in ("asha", "hyperband", "successive_halving", "median")
         self._interval = inf
         if name in ("median", "pbt"):
@@ -83,17 +88,31 @@ class Pauses:
             halvings = options.get("brackets", 3) - 1
             if name == "successive_halving":
                 halvings = next(n for n in range(10_000) if int(search.trials / self.eta**n * (1 + CLOSE)) <= 1)
-            first = options.get("first") or self._epochs / self.eta**halvings
-            rungs: list[float] = []
-            while (budget := first * self.eta ** len(rungs)) < self._epochs * (1 - CLOSE):
-                rungs.append(budget)
-            self.rungs = [*dict.fromkeys(map(self._round, (*rungs, self._epochs)))]
+            counts = range(halvings, -1, -1) if name == "hyperband" else [halvings]
+            self.brackets = [self._list_rungs(options.get("first") or self._epochs / self.eta**n) for n in counts]
+            self._shares = [(halvings + 1) / (n + 1) * self.eta**n for n in counts]
+        self._members: list[int] = []
+        self._sizes = [0] * len(self._shares)
 
-    def find_next(self, epochs: float, bracket: int = 0) -> float:
-        """Return the first pause after these epochs. A trial in a later bracket of Hyperband skips the first rungs."""
+    def find_bracket(self, trial: int) -> int:
+        """Return the bracket of a searcher's trial. Each goes to the bracket that is furthest behind its share."""
+        while len(self._members) <= trial:
+            bracket = min(range(len(self._sizes)), key=lambda number: self._sizes[number] / self._shares[number])
+            self._members.append(bracket)
+            self._sizes[bracket] += 1
+        return self._members[trial]
+
+    def find_next(self, trial: int, epochs: float) -> float:
+        """Return the first pause of a searcher's trial after these epochs."""
         turn = (epochs * (1 + CLOSE) // self._interval + 1) * self._interval
-        rungs = self.rungs[min(bracket, len(self.rungs) - 1) :]
+        rungs = self.brackets[self.find_bracket(trial)]
         return min([turn, *(rung for rung in rungs if rung > epochs * (1 + CLOSE))])
+
+    def _list_rungs(self, first: float) -> list[float]:
+        rungs: list[float] = []
+        while (budget := first * self.eta ** len(rungs)) < self._epochs * (1 - CLOSE):
+            rungs.append(budget)
+        return [*dict.fromkeys(map(self._round, (*rungs, self._epochs)))]
 
     def _round(self, epochs: float) -> float:
         return float(max(1, ceil(epochs - CLOSE))) if self._is_whole else epochs
