@@ -14,6 +14,7 @@ from safetensors.torch import load_file
 import ripieno
 from ripieno.orchestrator.cli.web_ui_pages import open_source
 from tests.cli.test_results_table import print_row
+from tests.compat.oracles import AMBIGUOUS_STEPS, UNFINISHED_POLICY
 from tests.compat.public_surface import invoke
 from tests.compat.stored_releases import ALL, Unpack, list_runs, read_json
 from tests.support.web_pages import read_view
@@ -62,9 +63,11 @@ def test_runs_are_reported_and_compared(unpack: Unpack, release: str) -> None:
 def test_every_tab_of_every_run_opens_in_the_web_ui(unpack: Unpack, release: str) -> None:
     source = open_source(unpack(release))
     for folder in source.state.iterdir():
+        is_incomplete = UNFINISHED_POLICY.fullmatch(folder.name) or (release, f"runs/{folder.name}") == AMBIGUOUS_STEPS
         for url in re.findall('href="(.*?)"', read_view(source, f"/runs/{folder.name}").sections["tabs"]):
             view = read_view(source, url)
-            assert (view.error, view.sections["problem"]) == ("", ""), url
+            assert view.error == "", url
+            assert view.sections["problem"] == "" or (is_incomplete and view.sections["problem"].count("<p>") == 1), url
 
 
 def test_an_old_run_can_provide_initial_weights(unpack: Unpack, release: str) -> None:

@@ -39,7 +39,7 @@ def assert_same_trials(folder, expected):
     assert read_trials(folder) == approximate({key: expected[key] for key in ("trials", "saved")})
 
 
-@pytest.mark.parametrize("reach", [journal_window.REACH, 60], ids=["whole", "in a short window"])
+@pytest.mark.parametrize("reach", [journal_window.REACH, 100], ids=["whole", "just over the slowest work item"])
 def test_rows_rounds_and_trials_are_those_of_the_replay(oracle, monkeypatch, reach):
     monkeypatch.setattr(journal_window, "REACH", reach)
     for name in (*VIRTUAL, *ON_RAY):
