@@ -26,7 +26,7 @@ from ripieno.orchestrator.runs.lifecycle.trial_publishing import TrialPublisher
 WORKERS = 2
 CNN, MLP = "examples.parallel_runs.task:Signals", "benchmarks.step_overhead.task:Layers"
 ADAM = {"name": "adam", "lr": 0.01}
-MLP_STEPS = 5000
+MLP_STEPS = 2000
 
 type Observe = Callable[[Any, EventBatch, Actions], None]
 
@@ -39,13 +39,13 @@ def _list_specs(scale: float) -> dict[str, dict[str, Any]]:
     space = {"model.width": {"choice": [8, 16, 24]}, "optimizer.lr": {"log": [0.003, 0.03]}}
     local = {"epochs": 1, "batch_size": 64, "optimizer": ADAM}
     return {
-        "small CNN": {"task": CNN, "train": {"batch_size": 64, "optimizer": ADAM, "epochs": 40 * scale}},
+        "small CNN": {"task": CNN, "train": {"batch_size": 64, "optimizer": ADAM, "epochs": 4 * scale}},
         "MLP, 1M": train_mlp("1M", "central", 1),
         "MLP, 0.1M": train_mlp("0.1M", "central", 1),
-        "MLP, 0.1M, ten times as long": train_mlp("0.1M", "central", 10),
+        "MLP, 0.1M, long": train_mlp("0.1M", "central", 10),
         "MLP, 0.1M, all-reduce": train_mlp("0.1M", "collective", 1),
-        "federation": {"task": CNN, "federate": {"clients": 20, "rounds": round(50 * scale), "local": local}},
-        "search": {"task": CNN, "search": {"space": space, "trials": round(50 * scale), "epochs": 4, "batch_size": 64}},
+        "federation": {"task": CNN, "federate": {"clients": 20, "rounds": round(20 * scale), "local": local}},
+        "search": {"task": CNN, "search": {"space": space, "trials": round(30 * scale), "epochs": 1, "batch_size": 64}},
     }
 
 
