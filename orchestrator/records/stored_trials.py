@@ -119,5 +119,5 @@ def _parse_search(stored: Any) -> Spec:
     except ValueError:
         match stored:
             case {"search": {"method": _, **others}}:
-                return parse_stored({**stored, "search": others})
+                return parse_stored(dict(stored, search=others))
         raise

@@ -43,6 +43,8 @@ OWNERS = {
     "ripieno/_api/searching.py": "search",
     "ripieno/_api/steering.py": "search",
     "ripieno/_api/merge_function.py": "merge",
+    "ripieno/_shared/run_format.py": "compat",
+    "orchestrator/records/migrations/": "compat",
     "ripieno/_shared/ballots.py": "train",
     "ripieno/_shared/pass_planning/": "scripts",
     "ripieno/_shared/run_logging/": "tracking",

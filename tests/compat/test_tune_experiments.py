@@ -44,10 +44,9 @@ def test_a_killed_experiment_is_finished(unpack, release, project):
     check_results(folder)
 
 
-def test_trials_after_the_last_snapshot_are_named_and_can_be_loaded(unpack):
+def test_trials_after_the_last_snapshot_can_be_read(unpack):
     folder = unpack(SIXTH, "grid-killed", state="tune") / "grid-killed"
-    with pytest.warns(Warning, match="3 trials"):
-        assert len(tune.Tuner.restore(folder).get_results()) == 0
+    assert [result.config["lr"] for result in tune.Tuner.restore(folder).get_results()] == RATES[:3]
     trials = ripieno.SearchResult.load("last", state=folder, so_far=True).trials
     assert trials["config.lr"].to_pylist() == RATES[:3]
 

@@ -7,7 +7,7 @@ it in its part: numbers and work ids are differences, and completed work names i
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, SupportsFloat
+from typing import Any, SupportsFloat, cast
 
 import msgspec
 
@@ -118,7 +118,8 @@ class PartCodec:
         if isinstance(record, EngineStart):
             return _encode(record)
         number, batch, actions = record
-        base, results, changes, submit, completed = self._base, [], [], [], []
+        base, results, submit, completed = self._base, [], [], []
+        changes: list[tuple[int, Joined | None, Left | None]] = []
         for position, event in enumerate(batch.events):
             if isinstance(event, Result):
                 self._results[event.work_id] = packed = _pack_result(event)
@@ -134,13 +135,24 @@ class PartCodec:
             self._requests[work.id] = request = _pack_work(work), batch.now_s
             submit.append((work.id - base, request[0], worker, attempt))
             self._base = work.id
-        rows: Any = actions.rows
-        decided = [(*item[:4], item.decision.wait_for, item.decision.why) for item in actions.decided]
-        work_items = results, submit, completed
-        steps = rows, decided, actions.closed, actions.leased, actions.step_ends
-        clients = actions.client_updates, actions.client_shares
-        status = actions.waiting, actions is NO_ACTIONS
-        return _encode(_StoredBatch(number - before, batch.now_s, *work_items, *steps, *clients, changes, *status))
+        stored = _StoredBatch(
+            advance=number - before,
+            now_s=batch.now_s,
+            results=results,
+            submit=submit,
+            completed=completed,
+            rows=cast("Any", actions.rows),
+            decided=[(*item[:4], item.decision.wait_for, item.decision.why) for item in actions.decided],
+            closed=actions.closed,
+            leased=actions.leased,
+            step_ends=actions.step_ends,
+            updates=actions.client_updates,
+            shares=actions.client_shares,
+            changes=changes,
+            waiting=actions.waiting,
+            has_failed=actions is NO_ACTIONS,
+        )
+        return _encode(stored)
 
     def decode(self, data: msgspec.Raw) -> EngineStart | HandledBatch:
         """Raises msgspec.DecodeError or KeyError."""

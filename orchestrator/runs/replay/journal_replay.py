@@ -124,7 +124,7 @@ def restore_stored_core(run: RecordedRun) -> Core:
     """Return a stored run's core as a resume would: at the journal's end, or else at its newest snapshot."""
     point = next(read_points(run))
     core = build_core(run.spec)
-    if can_replay(point):
+    if can_replay(point) or run.spec.searches_objective:  # its hashes show whether today's rules fit
         with suppress(DecisionMismatch):
             with suppress(RunFailed):
                 restore(core, run.journal.records(point.since), point, run.started.code)
