@@ -103,8 +103,9 @@ def test_losses_and_weights_equal_those_of_the_trainer(tasks: Any, tmp_path: Pat
         params |= {"gradients": [0], "samples": [8], "clip_norm": None, "keep_mean": False}
         state = dict(run_kind("aggregate", {**state, "gradient.0": computed["gradient"]}, params, context)[0])
         ours.append(metrics["loss"])
-        with seed_rngs(derive_seed(0, "work", step), CPU):  # the same masks
-            chosen = context.order(epoch)[8 * block :][:8]
+        chosen = context.order(epoch)[8 * block :][:8]
+        seed = derive_seed(derive_seed(0, "transforms", epoch), chosen.numpy().tobytes().hex(), 0)
+        with seed_rngs(seed, CPU):  # the same masks
             batches.append(make_reference_batch(name, tokenizer, [rows[index] for index in chosen]))
 
     arguments = transformers.TrainingArguments(
