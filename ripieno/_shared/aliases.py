@@ -23,6 +23,9 @@ from types import ModuleType
 
 ALIASES = ("orchestrator", "trainers")
 
+MOVED_PRIVATE = ("ripieno._shared.behaviors",)
+"""The private names in the table. No other one is looked up, since `import ripieno` would then load the table."""
+
 
 class AliasFinder:
     """Import finder that resolves a former name, such as `trainers.data` or `ripieno.orchestrator.core`."""
@@ -34,7 +37,7 @@ class AliasFinder:
         if top in ALIASES:
             is_alias = getattr(sys.modules.get(top), "__name__", "") == f"ripieno.{top}" if dot else not _is_taken(top)
             return _make_spec(name, f"ripieno.{name}") if is_alias else None
-        if top != "ripieno" or name.startswith("ripieno._"):
+        if top != "ripieno" or (name.startswith("ripieno._") and name not in MOVED_PRIVATE):
             return None
         if present := _find_present_name(name):
             return _make_spec(name, present)
