@@ -44,11 +44,15 @@ def charge_repeated_rounds(spec: Spec, core: Core, discarded: Iterable[Result], 
     ]
     versions = strategy.state.versions
     versions.repeated += len(ends)
-    # A client trains once in a round, and the server has also seen the updates of the round that had not ended.
-    versions.private_steps.add_repeated([result.metrics for result in results], len(ends) + 1)
-    _require_budgets(spec, federate, versions, writer)
+    updates = [result.metrics for result in results]
     if ends and federate.privacy and federate.part < 1 and isinstance(strategy, Federation):
-        core.drop_round(strategy.restart_round())  # the accountant takes each round's sample to be a new one
+        # The accountant takes each round's sample to be a new one, so the open round's updates are discarded too.
+        counted = [item.result.metrics for round_ in core.state.rounds.values() for item in round_.counted]
+        updates += [*counted, *(update.metrics for update in strategy.state.sent)]
+        core.drop_round(strategy.restart_round())
+    # A client trains once in a round, and the server has also seen the updates of the round that had not ended.
+    versions.private_steps.add_repeated(updates, len(ends) + 1)
+    _require_budgets(spec, federate, versions, writer)
     if ends:
         Warn.RECOVERED.emit("privacy_spent_again", rounds=len(ends), so="the reported epsilon includes both attempts")
 

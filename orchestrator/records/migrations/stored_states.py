@@ -77,6 +77,15 @@ def _from_5(spec: Spec, state: State) -> None:
         state[:] = build_idle_core(spec, state[0]["now_s"], batches=0), {}
 
 
+def _from_7(spec: Spec, state: State) -> None:
+    """Predict an unfinished table's rows again, since today's may have other columns and units."""
+    prediction = state[1]
+    if spec.predict and (not prediction["weights"] or prediction["done"] < prediction["samples"]):
+        loaded = ("next_id", "weights", "samples", "fingerprint") if prediction["weights"] else ()
+        kept = {key: prediction[key] for key in loaded if key in prediction}
+        state[:] = build_idle_core(spec, state[0]["now_s"], batches=0), kept
+
+
 def _from_8(spec: Spec, state: State) -> None:
     """Name the rule of a federated trial in flight, and drop the checksums of the steps that a resume repeats.
 
@@ -91,7 +100,7 @@ def _from_8(spec: Spec, state: State) -> None:
             step["checksum"] = None if step["checksum"] is None else UNKNOWN_CHECKSUM
 
 
-MIGRATIONS: Mapping[int, Callable[[Spec, State], None]] = {1: _from_1, 2: _from_2, 5: _from_5, 8: _from_8}
+MIGRATIONS: Mapping[int, Callable[[Spec, State], None]] = {1: _from_1, 2: _from_2, 5: _from_5, 7: _from_7, 8: _from_8}
 """By format, the function that changes a state in place into one of the next format. The others changed no state."""
 
 

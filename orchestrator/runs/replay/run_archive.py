@@ -29,7 +29,7 @@ from ripieno.orchestrator.engine.storage.run_folder import SCRIPT_TASKS, RunFold
 from ripieno.orchestrator.engine.storage.uris import redact_credentials, redact_source, redact_spec
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.records.migrations.conversion import save_conversion
-from ripieno.orchestrator.records.stored_outcomes import locate_outcomes
+from ripieno.orchestrator.records.stored_outcomes import locate_outcomes, warn_of_problems
 from ripieno.orchestrator.records.stored_run_reader import RecordedRun, list_stage_folders, read_run
 from ripieno.orchestrator.records.summary.run_outcome_file import load_outcome, save_outcome
 from ripieno.orchestrator.records.trial_table_rows import TrialRow
@@ -121,7 +121,8 @@ def _copy_run(run: RecordedRun, target: RunFolder) -> None:
 def _copy_outcomes(run: RecordedRun, target: RunFolder) -> None:
     """Copy the outcome log, without Tune's records, which hold pickles and tracebacks."""
     source, conversion = locate_outcomes(run)
-    trials, _ = read_trials(source)
+    trials, problems = read_trials(source)
+    warn_of_problems(run.files.run, problems)
     cursor, decode = OutcomeCursor(source), msgspec.msgpack.Decoder(TrialRow).decode
     with closing(OutcomeLogWriter(target.outcomes, 0, fence=1)) as log:
         for record in cursor.read():

@@ -1,0 +1,38 @@
+"""The files of the trials that a search began after the snapshot to which it goes back.
+
+Their numbers are given out again, maybe to other configurations, which must not continue from these files.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from pathlib import Path
+
+from ripieno.orchestrator.engine.storage.file_store import PIECE_BYTES, Storage
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder, locate_command_checkpoints
+from ripieno.orchestrator.engine.storage.uris import is_object_store
+
+SUPERSEDED = "superseded"
+
+
+def set_aside_trials(files: RunFolder, storage: str | None, kept: Container[int], fence: int) -> None:
+    """Move the folders and checkpoints of all but the `kept` trials into `superseded/FENCE`. Raises OSError."""
+
+    def is_later(name: str) -> bool:
+        number = name.partition("/")[0].removeprefix("trial-")
+        return number.isdecimal() and int(number) not in kept
+
+    checkpoints = locate_command_checkpoints(storage, files)
+    folders = [files.trials, files.checkpoints]
+    if is_object_store(checkpoints):
+        bucket = Storage(checkpoints)
+        for name in filter(is_later, bucket.list_sizes()):
+            bucket.write(f"{SUPERSEDED}/{fence}/{name}", bucket.read_pieces(name, PIECE_BYTES))
+            bucket.remove(name)
+    else:
+        folders.append(Path(checkpoints.removeprefix("file://")))
+    for folder in folders:
+        for trial in [path for path in folder.glob("*") if is_later(path.name)]:
+            target = folder.parent / SUPERSEDED / str(fence) / folder.name
+            target.mkdir(parents=True, exist_ok=True)
+            trial.rename(target / trial.name)
