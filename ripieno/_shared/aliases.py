@@ -23,9 +23,6 @@ from types import ModuleType
 
 ALIASES = ("orchestrator", "trainers")
 
-MOVED_PRIVATE = ("ripieno._shared.behaviors",)
-"""The private names in the table. No other one is looked up, since `import ripieno` would then load the table."""
-
 
 class AliasFinder:
     """Import finder that resolves a former name, such as `trainers.data` or `ripieno.orchestrator.core`."""
@@ -37,7 +34,7 @@ class AliasFinder:
         if top in ALIASES:
             is_alias = getattr(sys.modules.get(top), "__name__", "") == f"ripieno.{top}" if dot else not _is_taken(top)
             return _make_spec(name, f"ripieno.{name}") if is_alias else None
-        if top != "ripieno" or (name.startswith("ripieno._") and name not in MOVED_PRIVATE):
+        if top != "ripieno" or name.startswith("ripieno._"):
             return None
         if present := _find_present_name(name):
             return _make_spec(name, present)
@@ -56,7 +53,7 @@ class _AliasLoader(SourceFileLoader):
         present = import_module(self.present)
         vars(module)["__getattr__"] = partial(getattr, present)  # a thread that waits for this import gets `module`
         if hasattr(present, "__path__") and _find_present_name(module.__name__):
-            vars(present).setdefault("__getattr__", partial(_import_former_member, module.__name__))
+            vars(present).setdefault("__getattr__", partial(_import_former_member, self.present))
         sys.modules[module.__name__] = present
 
 
@@ -78,8 +75,11 @@ def _find_present_name(name: str) -> str | None:
 
 def _import_former_member(package: str, name: str) -> ModuleType:
     """Serve `from FORMER_PACKAGE import MODULE` for a module that has moved to another package than its siblings."""
-    if (present := _find_present_name(f"{package}.{name}")) is None:
-        raise AttributeError(f"module {_find_present_name(package)!r} has no attribute {name!r}")
+    from ripieno._shared.moved_modules import MOVED
+
+    members = (MOVED.get(f"{former}.{name}") for former, moved_to in MOVED.items() if moved_to == package)
+    if (present := next(filter(None, members), None)) is None:
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
     return import_module(present)
 
 

@@ -35,7 +35,8 @@ def name_module(file):
 def list_released_modules():
     """Return the module names of the releases since 0.5.0."""
     files = Path(__file__).parent.glob("releases/*/modules.txt")
-    return {name for file in files for name in file.read_text().split()}
+    names = {name for file in files for name in file.read_text().split()}
+    return names - {"ripieno._shared.behaviors"}  # it was private, and no pickle names it
 
 
 def read_renames():

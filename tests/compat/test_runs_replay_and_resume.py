@@ -6,6 +6,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import pyarrow.parquet as pq
 import pytest
 from msgspec import structs
 from structlog.testing import capture_logs
@@ -15,6 +16,7 @@ from ripieno.orchestrator.controller.engine_processes import LocalEngines
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.engine.core.messages import Answer
 from ripieno.orchestrator.engine.storage.order_files import create_order, write_answer, write_order
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.records.stored_run_reader import list_stage_folders, read_run
 from ripieno.orchestrator.records.stored_specs import drop_format, parse_stored
 from ripieno.orchestrator.records.stored_trials import read_stored_trials
@@ -55,6 +57,16 @@ def test_an_interrupted_run_resumes(unpack: Unpack, executed: list[Execution], r
         assert [read_run(part).spec.verb for part in list_stage_folders(state / name)][2:] == ["merge", "federate"]
         del executed[next(number for number, one in enumerate(executed) if one.work.kind == "init") :]
     require_continuation(snapshot, executed)
+
+
+@pytest.mark.parametrize("release", [THIRD, EIGHTH])
+def test_an_unfinished_table_of_predictions_gets_no_rows_of_earlier_rules(unpack, executed, release):
+    folder = unpack(release) / "predict-stopped"
+    stored = StoredSnapshot.read(folder).strategy
+    assert 0 < stored["done"] < stored["samples"]
+    assert resume(folder, open_pool=make_virtual_opener()).outcome == "done"
+    assert sum(one.work.params["count"] for one in executed if one.work.kind == "predict_rows") == stored["samples"]
+    assert pq.read_table(RunFolder(folder).predictions)["index"].to_pylist() == list(range(stored["samples"]))
 
 
 @pytest.mark.parametrize("name", ["train-killed", "federate-killed", "search-killed"])

@@ -82,17 +82,15 @@ def test_a_federation_with_faults_learns_and_equals_its_replay(tmp_path: Path, r
     assert outcome.metrics["test_accuracy"] > 0.25  # chance is 0.1, and there are few rounds
 
 
-def test_a_truncated_journal_gives_tables_of_its_remaining_rounds(tmp_path: Path) -> None:
+def test_a_truncated_journal_gives_tables_of_all_rounds(tmp_path: Path) -> None:
     spec = federated(tmp_path, rounds=6).model_copy(update={"keep_journal": "since_snapshot"})
     outcome = start(spec, open_pool=open_inline_pool, observers=[stop := StopAfter(20)], stop=stop)
     while outcome.outcome == "interrupted":
         outcome = resume(outcome.folder, open_pool=open_inline_pool, observers=[stop := StopAfter(20)], stop=stop)
     rows = dict(outcome.rows)
-    assert "not written" not in rows
-    assert "keep_journal" in rows["not drawn"]
+    assert rows.keys().isdisjoint({"not written", "not drawn"})
     known = pa.ipc.open_file(str(outcome.folder / "results" / "rounds.arrow")).read_all()["round"].to_pylist()
-    assert 0 < len(known) < 6
-    assert known[-1] == 6
+    assert known == [1, 2, 3, 4, 5, 6]
 
 
 def test_the_default_rules_momentum_survives_interruptions(tmp_path: Path) -> None:

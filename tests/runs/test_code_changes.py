@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Iterator
+from functools import partialmethod
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,23 +13,38 @@ from types import SimpleNamespace
 import pytest
 from structlog.testing import capture_logs
 
-from ripieno.orchestrator.engine.core.messages import ClosedRound, Decision, DecisionRecord, EventBatch, Evidence
+from ripieno import get_trial
+from ripieno.orchestrator.engine.core.messages import (
+    ClosedRound,
+    Decision,
+    DecisionRecord,
+    EventBatch,
+    Evidence,
+    Result,
+)
 from ripieno.orchestrator.engine.journal import snapshots
 from ripieno.orchestrator.engine.journal.code_version import get_code_version
 from ripieno.orchestrator.engine.journal.reader import JournalReader
 from ripieno.orchestrator.engine.journal.records import Resumed, Snapshot, Started
+from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import DataChanged, DecisionMismatch, UnsupportedRelease
+from ripieno.orchestrator.federate.strategy.synchronous_rounds import Federation
 from ripieno.orchestrator.records.statistics.run_history import read_history
 from ripieno.orchestrator.records.stored_outcomes import read_decisions
+from ripieno.orchestrator.records.stored_run_reader import read_run
+from ripieno.orchestrator.records.stored_trials import read_stored_trials
 from ripieno.orchestrator.records.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.runs.lifecycle import run_folder_creation as record
 from ripieno.orchestrator.runs.lifecycle import run_lifecycle
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import resume, start
+from ripieno.orchestrator.runs.replay.journal_replay import restore_stored_core
 from ripieno.orchestrator.runs.replay.weight_verification import replay
+from ripieno.orchestrator.search.strategy.objective_function_search import ObjectiveTrials
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import Static
 from ripieno.orchestrator.train.strategy.sync_training import SyncTraining
-from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
+from tests.search.test_unfinished_searches import InlinePool, SharedValues, make_debug_executor
+from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool
 
 pytestmark = pytest.mark.integration
 
@@ -121,6 +138,69 @@ def test_code_that_decides_differently_repeats_the_work_after_the_newest_snapsho
     assert repeated == [killed_at - kept]
     steps = [item.round for item in read_decisions(run.folder) if isinstance(item, ClosedRound)]
     assert (done.outcome, len(steps), steps) == ("done", done.rounds, sorted(set(steps)))
+
+
+def stop_and_kill(spec, open_pool, stopped_at, killed_at):
+    """Return the folder of a run whose journal goes on after its only snapshot."""
+    stop = StopAfter(stopped_at)
+    folder = start(spec, open_pool=open_pool, observers=[stop], stop=stop).folder
+    with pytest.raises(KeyboardInterrupt):
+        resume(folder, open_pool=open_pool, observers=[kill_after(killed_at)])
+    return folder
+
+
+def add_parameter(monkeypatch, strategy):
+    monkeypatch.setattr(strategy, "ask", partialmethod(request_other_work, ask=strategy.ask))
+
+
+def continue_from_file(config):
+    file = get_trial().folder / "loss.txt"
+    if not file.exists():
+        file.write_text(str((config["x"] - 2) ** 2))
+    return {"loss": float(file.read_text())}
+
+
+def test_a_repeated_trial_does_not_continue_from_the_files_of_another(tmp_path, old_code, monkeypatch):
+    def make_opener(workers):
+        return lambda started, spec, values: InlinePool(
+            workers, make_debug_executor(spec, started, SharedValues(values))
+        )
+
+    search = {"objective": f"{__name__}:continue_from_file", "metric": "loss", "space": {"x": {"float": [-5, 5]}}}
+    search |= {"workers": 3, "min_workers": 1, "trials": 30, "method": "tpe"}
+    spec = Spec.model_validate({"search": search, "state": str(tmp_path), "tracking": {"enabled": False}})
+    folder = stop_and_kill(spec, make_opener(3), 14, 15)
+    before = {row.trial: row.config for row in read_stored_trials(RunFolder(folder)).rows}
+    old_code.undo()
+    add_parameter(monkeypatch, ObjectiveTrials)
+    assert resume(folder, open_pool=make_opener(2)).outcome == "done"
+    rows = read_stored_trials(RunFolder(folder)).rows
+    assert any(row.config != before.get(row.trial, row.config) for row in rows)
+    assert [row.value for row in rows] == pytest.approx([(row.config["x"] - 2) ** 2 for row in rows])
+
+
+def test_private_updates_of_a_round_that_is_drawn_again_still_count(tmp_path, old_code, monkeypatch):
+    privacy = {"noise_multiplier": 1.0, "clip_norm": 0.1}
+    federate = {"workers": 2, "clients": 12, "clients_per_round": 11, "rounds": 3, "aggregation": "fedavg"}
+    federate |= {"privacy": privacy, "partition": {"dirichlet": {"alpha": 0.5}}}
+    federate["local"] = {"batch_size": 25, "privacy": privacy}
+    spec = Spec.model_validate(digits_spec(tmp_path).model_dump() | {"train": None, "federate": federate})
+    folder = stop_and_kill(spec, make_virtual_opener(), 24, 20)
+    old_code.undo()
+    add_parameter(monkeypatch, Federation)
+    assert resume(folder, open_pool=make_virtual_opener()).outcome == "done"
+    run, taken = read_run(folder), Counter()
+    for batch in run.journal.records():
+        for event in batch.events if isinstance(batch, EventBatch) else ():
+            if isinstance(event, Result) and "clipped_samples" in event.metrics:
+                taken[event.metrics["samples"]] += event.metrics["steps"]
+    versions = restore_stored_core(run).strategy.state.versions
+    counted = Counter()
+    for client, samples in versions.private_steps.samples.items():
+        counted[samples] += versions.private_steps.count_steps(client)
+    assert versions.repeated
+    counted |= Counter(versions.private_steps.repeated)  # of clients that took part only in the first attempt
+    assert counted >= taken != Counter()
 
 
 def test_a_run_resumes_if_only_explanations_changed(

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
+from ripieno.orchestrator.records.stored_outcomes import LoggedTrials
 from ripieno.orchestrator.records.stored_trials import StoredTrials, read_search_spec, read_stored_trials
 from ripieno.orchestrator.search.earlier_search import parse_trials
 from ripieno.orchestrator.search.trial_updates import TrialChanges
@@ -15,5 +16,5 @@ def read_trials(files):
 
 def list_rows(spec, strategy):
     trials = StoredTrials(RunFolder(Path()), is_partial=True, has_results=False)
-    trials.log = TrialChanges(spec, strategy).describe_all()
+    trials._read = LoggedTrials(TrialChanges(spec, strategy).describe_all())
     return trials.table.to_pylist()
