@@ -164,6 +164,11 @@ NOT_PROMISED = (
         "'learned_step' == 'fedlaw'",
         "It reads the name of the default aggregation rule. `aggregation: fedlaw` keeps that rule.",
     ),
+    Difference(
+        r"test_(step_hooks|autohas_chance_and_cost|search_steering)\.py::",
+        "behavior",
+        "It sets the key `behavior`, which only Ripieno wrote, to get an earlier release's rules.",
+    ),
 )
 """Tests that were extracted as public, but rely on internals, on wording, or on a feature's absence."""
 
