@@ -66,7 +66,7 @@ class SiteTracker:
 
 
 def read_site_statuses(run: Run) -> Sequence[SiteStatus]:
-    """Return the status of a run's sites, if any. Raises JournalDamaged. Cost: 5 µs per result."""
+    """Return the status of a run's sites, if any. Raises JournalDamaged. Cost: 10 µs per result."""
     serve: Any = run.spec.get("serve") or {}
     tracker, files = SiteTracker(serve.get("sites", ())), RunFolder(run.folder)
     for record in read_batches(read_run(run.folder)) if tracker.list_statuses(files) else ():

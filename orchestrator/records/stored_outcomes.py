@@ -13,6 +13,7 @@ from ripieno._shared.run_format import FORMAT
 from ripieno._shared.warning_kinds import Warn
 from ripieno.orchestrator.engine.core.messages import Actions, ClosedRound, Decision, DecisionRecord, EventBatch
 from ripieno.orchestrator.engine.journal.engine_presence import has_engine
+from ripieno.orchestrator.engine.journal.records import Started
 from ripieno.orchestrator.engine.journal.snapshots import Snapshots
 from ripieno.orchestrator.engine.outcomes.outcome_reading import OutcomeCursor, find_last_number, read_trials
 from ripieno.orchestrator.engine.outcomes.outcome_records import EngineStart, HandledBatch, TrialUpdate
@@ -56,17 +57,14 @@ class OutcomeFollower[T: OutcomeObserver]:
     _records: Iterator[EngineStart | HandledBatch] | None  # a partly consumed read
 
     def __init__(self, run: RecordedRun, observe: Callable[[], T], since: int = 0) -> None:
-        self._run, self._observe, self._since = run, observe, since
+        self._run = run
+        self._observe = observe
+        self._since = since
         self._begin(locate_outcomes(run))
 
     @property
     def folder(self) -> Path:
         return self._located.path
-
-    @property
-    def number(self) -> int:
-        """The number of the last event batch that was read."""
-        return self._cursor.number
 
     @property
     def problems(self) -> list[str]:
@@ -124,9 +122,9 @@ def read_trial_updates(run: RecordedRun) -> LoggedTrials:
     located = locate_outcomes(run)
     expected = _count_stored_batches(run, located)
     trials, problems = read_trials(located.path)
-    if not located.path.is_dir() and run.journal.find_end() > 1:
+    if not located.path.is_dir() and not isinstance(run.journal.last(), Started):
         problems.append(f"{located.path} is missing")
-    elif not problems and (last := find_last_number(located.path)) < expected:
+    elif expected and not problems and (last := find_last_number(located.path)) < expected:
         problems.append(_describe_early_end(located, last, expected))
     return LoggedTrials(trials, problems, located.conversion.missing)
 
@@ -140,12 +138,12 @@ def read_decisions(folder: Path) -> Iterator[DecisionRecord | ClosedRound]:
     why, is_explained = f"not stored; {name_release(run)} can show the reason", run.format == FORMAT
     for record in read_batches(run):
         actions = record.actions
-        is_explained |= bool(actions.decided)
+        is_explained |= bool(actions.decided) and not actions.leased  # earlier formats stored a lease's decisions
         decided = deque(actions.decided)
         for closed in actions.closed:
             while decided and decided[0].round <= closed.round:
                 yield decided.popleft()
-            if not is_explained:
+            if not (is_explained or actions.decided):
                 counts = closed.eligible, closed.present, closed.arrived
                 yield DecisionRecord(closed.round, *counts, Decision(closed.wait_for, why))
             yield closed

@@ -1,4 +1,4 @@
-"""What the replay of the stored runs showed (see `record_oracle.py`), and where a conversion is known to differ."""
+"""Expected values of the stored runs (see `record_oracle.py`), and the known differences of their conversion."""
 
 import json
 import lzma

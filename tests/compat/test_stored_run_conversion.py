@@ -112,7 +112,7 @@ def test_converters_that_run_at_once_convert_once(unpack):
         assert read_all(folder) == expected
 
     assert [*map(wait, [fork(compare) for _ in range(4)])] == [0] * 4
-    assert [part.index for part in outcome_log.list_parts(RunFolder(folder).outcomes)] == [1]
+    assert [part.serial for part in outcome_log.list_parts(RunFolder(folder).outcomes)] == [1]
 
 
 @pytest.mark.parametrize("obstacle", ["read-only", "another user's"])

@@ -252,6 +252,15 @@ def test_personalized_clients_are_evaluated_with_their_own_heads_and_replay_exac
     assert last["own_accuracy_worst"] <= last["own_accuracy_q10"] <= last["own_accuracy_q90"]
 
 
+def test_the_evaluation_of_personal_models_can_be_turned_off(tmp_path: Path) -> None:
+    def run(**options):
+        spec = federated(tmp_path, aggregation="fedavg", personal=["2.*"], rounds=1, **options)
+        return start(spec, open_pool=open_inline_pool).metrics
+
+    assert "personal_accuracy" in run()
+    assert "personal_accuracy" not in run(evaluate_clients=False)
+
+
 @pytest.mark.parametrize("clients", [4, 70])
 def test_the_delivered_model_has_the_mean_of_the_personal_heads(clients, tmp_path: Path) -> None:
     sizes = {"clients": clients, "clients_per_round": clients, "rounds": 2, "partition": "iid"}

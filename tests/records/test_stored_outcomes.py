@@ -6,13 +6,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from ripieno.orchestrator.engine.core.messages import ClosedRound, DecisionRecord
+from ripieno.orchestrator.engine.core.messages import Actions, ClosedRound, DecisionRecord
 from ripieno.orchestrator.engine.journal.reader import list_segments
 from ripieno.orchestrator.engine.outcomes import outcome_log
 from ripieno.orchestrator.engine.outcomes.outcome_log import OutcomeLogWriter, list_parts
 from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.engine.worker_pools.simulated_pool import Faults
 from ripieno.orchestrator.errors import JournalDamaged
+from ripieno.orchestrator.records import stored_outcomes
 from ripieno.orchestrator.records.statistics.run_history import History, read_history
 from ripieno.orchestrator.records.statistics.time_breakdown import TimeBreakdown
 from ripieno.orchestrator.records.stored_outcomes import read_batches, read_decisions
@@ -143,6 +144,18 @@ def test_damage_is_named_and_the_rest_is_read(tmp_path, caplog, fault):
     assert read_history(folder).problems == problems
     list(read_decisions(folder))
     assert [record.args[-1] for record in caplog.records] == problems
+
+
+def test_an_old_runs_round_after_a_lease_does_not_get_the_leases_reason(tmp_path, monkeypatch):
+    folder = start(digits_spec(tmp_path), open_pool=make_virtual_opener()).folder
+    decision, first, _, second, *_ = read_decisions(folder)
+    converted = [Actions(decided=[decision], closed=[first], leased=[object()]), Actions(closed=[second])]
+    monkeypatch.setattr(stored_outcomes, "FORMAT", stored_outcomes.FORMAT + 1)
+    monkeypatch.setattr(stored_outcomes, "read_batches", lambda run: [SimpleNamespace(actions=a) for a in converted])
+    decided = [record for record in read_decisions(folder) if isinstance(record, DecisionRecord)]
+    assert [record.round for record in decided] == [first.round, second.round]
+    assert decided[0] == decision
+    assert decided[1].decision.why != decision.decision.why
 
 
 def test_a_shortened_journal_leaves_all_outcomes_also_in_a_bundle(tmp_path, monkeypatch):

@@ -163,6 +163,8 @@ def test_trials_that_cannot_be_read_are_named_and_a_resume_writes_them_again(fau
     assert "outcomes" in capsys.readouterr().out
     with pytest.raises(BadInput, match="outcomes"):
         trial_checkpoints.list_best_trials(FILES, 2, so_far=True)
+    with pytest.raises(BadInput, match="outcomes"):
+        start_and_kill(make_spec({"extends": "first", "trials": 3, "method": "tpe"}), 1, "second")
     run_lifecycle.resume(FILES.path, open_pool=open_pool, stop=StopAfter(0))
     assert [trial.config["width"] for trial in trial_checkpoints.list_best_trials(FILES, 2, so_far=True)] == [7, 5]
     assert read_history(FILES.path).problems == []

@@ -104,13 +104,6 @@ class JournalReader:
         numbers = list_segments(self._folder)
         return self.header(numbers[0]).journal_id if numbers else b""
 
-    def find_end(self) -> int:
-        """Return the position after the last record. Cost: reads one segment."""
-        if not (numbers := list_segments(self._folder)):
-            return 0
-        segment = self.segment(numbers[-1])
-        return segment.header.position + sum(1 for _ in segment)
-
     def segment(self, number: int) -> SegmentReader:
         """Open a plain or compressed segment. The header is checked now, the frames during iteration."""
         segment = SegmentReader(*self._read(number))

@@ -1,6 +1,6 @@
 """The files of an outcome log, and their writer.
 
-The log is a folder of parts, named `<index>-after-<number>.records`. A part continues the run after that event batch,
+The log is a folder of parts, named `<serial>-after-<number>.records`. A part continues the run after that event batch,
 and so supersedes the later records of the parts before it. Parts have the framing of the journal's segments. The open
 one gets a frame for each record. When it is closed, one with two compressed frames replaces it.
 """
@@ -49,7 +49,7 @@ _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 class Part(NamedTuple):
     """A file of the log, which continues the run `after` this many event batches."""
 
-    index: int  # type: ignore[assignment]
+    serial: int
     after: int
     path: Path
 
@@ -92,14 +92,14 @@ class OutcomeLogWriter:
     `fence` is that of the engine's journal, or 0 for a converter. A record survives a kill once `append` has returned.
     One thread appends, and any thread may `sync`.
 
-    Cost: 10 µs per event batch, including compression.
+    Cost: 20 µs per event batch, including compression.
     """
 
     _part: SegmentWriter | None
 
     def __init__(self, folder: Path, after: int, fence: int = 0) -> None:
         self._folder, self._fence = folder, fence
-        self._index = max((part.index for part in list_parts(folder)), default=0)
+        self._serial = max((part.serial for part in list_parts(folder)), default=0)
         self._number = after
         self._switching = Lock()
         self._open_part()
@@ -155,10 +155,10 @@ class OutcomeLogWriter:
         return self._part
 
     def _open_part(self) -> None:
-        self._index += 1
+        self._serial += 1
         self._codec = PartCodec(self._number)
         self._batches: list[msgspec.Raw] = []
         self._trials: list[TrialUpdate] = []
         self._folder.mkdir(exist_ok=True)
-        file = self._folder / f"{self._index:06d}-after-{self._number}.records"
+        file = self._folder / f"{self._serial:06d}-after-{self._number}.records"
         self._part = SegmentWriter(file, Header("", bytes(8), self._fence, self._number))

@@ -33,20 +33,24 @@ class OutcomeCursor:
 
     def __init__(self, folder: Path, since: float = 0) -> None:
         self._folder = folder
-        self._index, self.number = max((part[:2] for part in list_parts(folder) if part.after <= since), default=(0, 0))
-        self._count, self._codec = 0, PartCodec(self.number)  # the records read of the part `_index`
+        starts = ((part.serial, part.after) for part in list_parts(folder) if part.after <= since)
+        self._serial, self.number = max(starts, default=(0, 0))
+        self._count = 0  # the records read of the part `_serial`
+        self._codec = PartCodec(self.number)
         self.problems: list[str] = []
 
     def is_superseded(self) -> bool:
         """Return whether a later engine has replaced records that were read. A new cursor must then start over."""
-        return any(part.index > self._index and part.after < self.number for part in list_parts(self._folder))
+        return any(part.serial > self._serial and part.after < self.number for part in list_parts(self._folder))
 
     def read(self) -> Iterator[EngineStart | HandledBatch]:
-        """Yield the records from this position to the present end. Cost: 5 µs per result, and one part's memory."""
-        parts = [part for part in list_parts(self._folder) if part.index >= self._index]
+        """Yield the records from this position to the present end. Cost: 10 µs per result, and one part's memory."""
+        parts = [part for part in list_parts(self._folder) if part.serial >= self._serial]
         for part, last in zip(parts, _find_last_numbers(parts), strict=True):
-            if part.index > self._index:
-                self._index, self._count, self._codec = part.index, 0, PartCodec(part.after)
+            if part.serial > self._serial:
+                self._serial = part.serial
+                self._count = 0
+                self._codec = PartCodec(part.after)
             if part.after <= last:
                 yield from self._read_part(part, last)
 
@@ -104,6 +108,6 @@ def read_trials(folder: Path) -> tuple[TrialUpdate, list[str]]:
         problems += [problem] if problem else []
         if any(update.is_whole for update in found):
             break
-        if part.after and part.index > (earlier.index if earlier else 0) + 1:
+        if part.after and part.serial > (earlier.serial if earlier else 0) + 1:
             problems.append(f"{folder} lacks the part before {part.path.name}")
     return merge_trial_updates(updates), problems

@@ -70,5 +70,7 @@ def merge_trial_updates(updates: list[TrialUpdate]) -> TrialUpdate:
         merged.rows |= update.rows
         merged.points |= update.points
         merged.tune |= update.tune
-        merged.ranking, merged.front, merged.saved = update.ranking, update.front, update.saved
+        merged.ranking = update.ranking
+        merged.front = update.front
+        merged.saved = update.saved
     return merged

@@ -113,12 +113,12 @@ class PartCodec:
         self._results: dict[int, _Result] = {}
 
     def encode(self, record: EngineStart | HandledBatch) -> bytes:
-        """Cost: 5 µs per result."""
         before, self._number = self._number, record.number
         if isinstance(record, EngineStart):
             return _encode(record)
         number, batch, actions = record
-        base, results, submit, completed = self._base, [], [], []
+        base = self._base
+        results, submit, completed = [], [], []
         changes: list[tuple[int, Joined | None, Left | None]] = []
         for position, event in enumerate(batch.events):
             if isinstance(event, Result):

@@ -165,7 +165,9 @@ class Federation(FederatedStrategy):
     def restart_round(self) -> int:
         """Forget the open round's clients and their updates, and return its number."""
         state = self.state
-        state.requested, state.in_flight, state.sent, state.aggregating = {}, {}, [], False
+        state.requested, state.in_flight = {}, {}
+        state.sent = []
+        state.aggregating = False
         state.bundling.ids, state.bundling.unfinished = {}, []
         state.versions.weighting.missed = []
         return self._round

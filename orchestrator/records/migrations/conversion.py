@@ -97,7 +97,7 @@ def _convert(files: RunFolder, started: Started, spec: Spec, stored_format: int,
                     log.append(HandledBatch(*record))
             if recovered.trials is not None:
                 log.append_trials(recovered.trials)
-        last_part = list_parts(folder)[-1].index
+        last_part = list_parts(folder)[-1].serial
         done = Conversion(FORMAT, sources, last_part, dict(recovered.tags), list(recovered.missing))
         for part in outdated:
             part.path.unlink()
@@ -126,7 +126,7 @@ def _read_current(files: RunFolder, folder: Path) -> Conversion | None:
     done, parts = read_conversion(folder), list_parts(folder)
     if any(map(is_from_engine, reversed(parts))):
         return done or Conversion()
-    is_same = done and parts and (done.last_part, done.sources) == (parts[-1].index, _hash_sources(files))
+    is_same = done and parts and (done.last_part, done.sources) == (parts[-1].serial, _hash_sources(files))
     return done if is_same else None
 
 

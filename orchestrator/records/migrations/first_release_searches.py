@@ -32,7 +32,8 @@ def convert_trials(search: Search, stored: Data) -> list[Data]:
 
 def convert_autohas(search: Search, stored: Data) -> list[Data]:
     """Return the states of AutoHAS and of its policy."""
-    old, policy, options = stored["autohas"], stored["policy"], search.autohas
+    old, policy = stored["autohas"], stored["policy"]
+    options = search.autohas
     assert options is not None
     finale = old["finale"]
     selection = {

@@ -155,7 +155,7 @@ class History:
 
 
 def read_history(folder: Path) -> OutcomeFollower[History]:
-    """Read a run's outcomes so far. Raises JournalDamaged. Cost: 20 µs per result."""
+    """Read a run's outcomes so far. Raises JournalDamaged. Cost: 50 µs per result."""
     follower = OutcomeFollower(read_run(folder), History)
     follower.read_new_records()
     return follower

@@ -55,7 +55,7 @@ def _open_folders(run: OpenRun) -> CheckpointFolders:
 class _CheckpointSweeper:
     """Deletes replaced checkpoints, and those that lost workers and killed engines have left.
 
-    Snapshots need none, because a resume replays the journal to its end.
+    None are kept for snapshots: a resume that goes back to one may start a trial without its checkpoint.
     Cost: O(running trials) per event batch while there are checkpoints.
     """
 

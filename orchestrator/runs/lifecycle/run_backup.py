@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import contextmanager, suppress
 from itertools import chain
-from pathlib import Path
 from shutil import copy2, rmtree
 from threading import Condition, Thread
 
@@ -240,11 +239,6 @@ class _Uploader(Backup):
             for parent, _, names in os.walk(self._files.values / ref):
                 yield from (os.path.relpath(f"{parent}/{name}", root) for name in names)
 
-    def _may_grow(self, file: Path) -> bool:
-        """Return whether a file is the last part of the outcome log, which needs a copy to stay as it is."""
-        outcomes = self._files.outcomes
-        return file.parent == outcomes and [file] == [part.path for part in list_parts(outcomes)[-1:]]
-
     @contextmanager
     def _pin_files(self, segments: Sequence[str]) -> Iterator[Sequence[str]]:
         """Link the journal, and then the files that it may refer to. Yield the names of the latter."""
@@ -252,12 +246,13 @@ class _Uploader(Backup):
         rmtree(pinned, ignore_errors=True)
         local = (self._files.backup, self._files.resubmission, self._files.spilled, self._files.work)
         own = (PINNED, "journal", *(path.name for path in local), *self._direct)
+        closed = {part.path for part in list_parts(self._files.outcomes)[:-1]}
         names = []
         try:
             for name in chain(segments, (name for name in self._list_files() if name.partition("/")[0] not in own)):
                 (pinned / name).parent.mkdir(parents=True, exist_ok=True)
                 try:
-                    if self._may_grow(root / name):
+                    if (root / name).parent == self._files.outcomes and root / name not in closed:  # it may still grow
                         copy2(root / name, pinned / name)
                     else:
                         os.link(root / name, pinned / name)

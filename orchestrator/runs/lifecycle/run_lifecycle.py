@@ -299,7 +299,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
     ending, resumed, session_summary = RunEnd("interrupted"), core is None, Summary()
     tracker = _start_tracker(run, hooks.fork_server)
     callbacks = CallbackRunner(run, hooks.callbacks)
-    recording: list[Observer] = [session_summary, *([tracker] if tracker else [])]
+    recording: list[Observer] = [*([] if resumed else [session_summary]), *([tracker] if tracker else [])]
     executor = DirectExecutor(run.spec, run.started.paths, run.values)
     writer = ModelWriter(executor)
     preloader = ResultPreloader(run.verb.result_modules)
@@ -307,7 +307,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
         hooks.fork_server.name if hooks.fork_server else None, get_shared_memory_path(run.files.path)
     )
     output = RunOutput(run.files, serve_checkpoints(run), receive_outputs(run.started, run.spec, run.files))
-    with memory, output, ExitStack() as logging, ExitStack() as workers:
+    with memory, output, ExitStack() as outcome_log, ExitStack() as workers:
         release = partial(release_workers, workers, hooks.report_release, run.started)
         for notice in run.verb.notices(run.spec):
             emit_declared(notice)
@@ -337,7 +337,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
                 log_repeated_work(run, core)
                 if isinstance(core.strategy, ObjectiveTrials):
                     set_aside_trials(run.files, run.spec.storage, core.strategy.trials, run.journal.fence)
-            outcomes = logging.enter_context(record_outcomes(run, core))
+            outcomes = outcome_log.enter_context(record_outcomes(run, core))
             if resumed and tracker:
                 backfill_tracker(run, tracker)
             if resumed and core.finished:

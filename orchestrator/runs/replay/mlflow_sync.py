@@ -63,8 +63,6 @@ def sync_tracking(folder: Path, to: str | None = None, registry: str | None = No
         DestinationUnusable: Nothing was sent.
         NotTracked: Tracking is disabled for the run.
         JournalDamaged: The journal is damaged.
-
-    Cost: 10 µs per result, plus MLflow's logging time.
     """
     run = read_run(folder)
     if not run.spec.tracking.enabled:

@@ -1,4 +1,4 @@
-"""What a snapshot still tells of the journal's records before it, once they are deleted or lost."""
+"""Recovery of outcomes from a snapshot, if the journal's earlier records are deleted or lost."""
 
 from __future__ import annotations
 

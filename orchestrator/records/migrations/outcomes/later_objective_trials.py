@@ -135,7 +135,8 @@ class LaterObjectiveTrials(Reader):
 
     def _take(self, number: int, job: Job, advice: Iterator[Mapping[str, Any]]) -> bool:
         """Record a trial's result, and return whether the trial may go on."""
-        trial, active, failure = self._table.trials[number], self._active[number], job.result.failure
+        trial, active = self._table.trials[number], self._active[number]
+        failure = job.result.failure
         trial.ended_s, trial.worker = job.result.received_s, job.result.worker
         if "seconds" in job.metrics:
             self._record_metrics(trial, active, job)

@@ -116,7 +116,9 @@ class LaterTaskTrials(Reader):
             self._end_segment(segment, job, value)
 
     def _end_segment(self, segment: Segment, job: Job, value: float | None) -> None:
-        search, trial, failure = self._search, self._table.trials[segment.key], job.result.failure
+        search = self._search
+        trial = self._table.trials[segment.key]
+        failure = job.result.failure
         known = {"seconds": trial.seconds, **{k.removeprefix("validation_"): v for k, v in job.metrics.items()}}
         names = search.autohas.cost.targets if search.autohas and search.autohas.cost else search.objectives
         trial.others = {name: known[name] for name in names if isfinite(known.get(name, nan))} or trial.others

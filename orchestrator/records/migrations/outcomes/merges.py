@@ -48,7 +48,8 @@ class Candidates(Reader):
         if is_evaluation_part(job):
             job.kind = EVALUATE
         elif job.result.outputs or "diverged" in job.metrics or not job.succeeded:
-            job.kind, job.counts, job.late = "trial" if "diverged" in job.metrics else "merge", Counts.QUORUM, Late.KEEP
+            job.kind = "trial" if "diverged" in job.metrics else "merge"
+            job.counts, job.late = Counts.QUORUM, Late.KEEP
 
     def request(self, job: Job) -> None:
         if "validation_samples" in job.metrics:
@@ -206,7 +207,9 @@ class Prediction(Reader):
 
     def classify(self, job: Job) -> None:
         if job.id:
-            job.kind, job.counts, job.late, job.round = "predict_rows", Counts.QUORUM, Late.KEEP, 1
+            job.kind = "predict_rows"
+            job.counts, job.late = Counts.QUORUM, Late.KEEP
+            job.round = 1
 
     def observe(self, entry: Entry) -> None:
         for job in entry.arrived:

@@ -29,11 +29,13 @@ class Promotions:
     """
 
     def __init__(self, layout: Layout, start: OldSnapshot, pauses: Pauses, trials: float) -> None:
-        self._layout, self._pauses, self._trials = layout, pauses, trials
+        self._layout = layout
+        self._pauses = pauses
+        self._trials = trials
         stored = start.parts[0] if start.parts else {}
         empty = [[_Rung() for _ in budgets] for budgets in pauses.brackets]
         self._brackets = msgspec.convert(stored.get("brackets", []), list[list[_Rung]]) or empty
-        # By trial, the rung that it trains for, and the score that it needs to go on from there.
+        # Each running trial's rung and promotion threshold.
         self._running = msgspec.convert(stored.get("running", {}), dict[int, tuple[int, float]], strict=False)
         places = ((bracket, rung) for bracket, rungs in enumerate(empty) for rung in range(len(rungs) - 1))
         self._descending = sorted(places, key=lambda place: len(empty[place[0]]) - place[1])

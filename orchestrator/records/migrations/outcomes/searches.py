@@ -91,7 +91,8 @@ class TaskSearch(Reader):
         elif "train_samples" in job.metrics:
             job.kind, job.counts = "init", Counts.REQUIRED
         elif "diverged" in job.metrics or (job.role == WORKER and not job.succeeded and job.id):
-            job.kind, job.counts, job.late = "trial", Counts.QUORUM, Late.KEEP
+            job.kind = "trial"
+            job.counts, job.late = Counts.QUORUM, Late.KEEP
 
     def request(self, job: Job) -> None:
         parts = self._evaluations.parts

@@ -105,7 +105,8 @@ class StepMetrics:
 
     def _describe_batch(self, gradients: Sequence[Metrics], mean_norm2: float, workers: int) -> dict[str, float]:
         """Return the gain of an elastic batch, and the speedup that twice as many workers would bring."""
-        least, most, count = self._train.fixed_gradients, self._train.max_results, len(gradients)
+        least, most = self._train.fixed_gradients, self._train.max_results
+        count = len(gradients)
         metrics = {}
         if most > least:
             metrics["gain"] = self._compute_gain(count)

@@ -11,7 +11,7 @@ from zlib import crc32
 
 import msgspec
 
-from ripieno.orchestrator.engine.outcomes.outcome_records import TrialUpdate
+from ripieno.orchestrator.engine.outcomes.outcome_records import TrialUpdate, merge_trial_updates
 from ripieno.orchestrator.engine.spaces.trial_settings import TrialSettings
 from ripieno.orchestrator.engine.storage.safe_file_writes import read_file
 from ripieno.orchestrator.records.migrations.outcomes.journal_window import JournalWindow
@@ -143,18 +143,13 @@ def _build_row(
 
 
 def _read_trial_log(run: OldRun) -> TrialUpdate | None:
-    """Return the sum of the updates in trials.records; None if the file is missing or damaged."""
+    """Return the merged updates in trials.records; None if the file is missing or damaged."""
     try:
         data = read_file(run.files.path / TRIAL_LOG)
         whole, *later = (msgspec.msgpack.decode(record, type=TrialUpdate) for record in _split_records(data))
     except OSError, ValueError, msgspec.DecodeError:
         return None
-    for update in later:
-        whole.rows |= update.rows
-        whole.points |= update.points
-        whole.tune |= update.tune
-        whole.ranking, whole.front, whole.saved = update.ranking, update.front, update.saved
-    return whole
+    return merge_trial_updates([whole, *later])
 
 
 def _split_records(data: bytes) -> Iterator[memoryview]:
