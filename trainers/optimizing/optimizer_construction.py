@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn, optim
 
 from ripieno.trainers.errors import OptimizerInvalid, WeightsMismatch, describe_unmatched_pattern, suggest_name
+from ripieno.trainers.optimizing.direct_steps import step_directly
 from ripieno.trainers.optimizing.optimizer_state_serialization import (
     BASELINE,
     OWN,
@@ -63,7 +64,8 @@ def is_custom(settings: Mapping[str, Any]) -> bool:
 def step_once(optimizer: optim.Optimizer) -> None:
     """Take a step without gradient tracking, which a custom class may not turn off itself."""
     with torch.set_grad_enabled(bool(optimizer.defaults.get("differentiable"))):
-        optimizer.step()
+        if not step_directly(optimizer):
+            optimizer.step()
 
 
 def resolve_group_options(settings: Mapping[str, Any], names: Sequence[str]) -> Sequence[Mapping[str, Any]]:

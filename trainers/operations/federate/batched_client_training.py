@@ -20,7 +20,6 @@ from ripieno.trainers.operations.federate.client_state import enter_client
 from ripieno.trainers.operations.federate.local_client_training import (
     LocalTraining,
     compute_client_metrics,
-    descend,
     run_local_update,
     train_client,
 )
@@ -189,8 +188,6 @@ def _train_sequentially(
             model.put_channels_last()
         optimizer, hooks = reused or model.optimizer(request.optimizer), LoopHooks(model, context, {}, local=True)
         step = TrainingStep(model, request, client.context, optimizer, hooks, proximal=request.proximal)
-        if reused:
-            step.step_optimizer = descend
         with enter_client(str(number), request.round, model, weights):
             return train_client(step, request, client)
 

@@ -20,7 +20,7 @@ from ripieno.trainers.aggregation.rule_guard import GuardedRule
 from ripieno.trainers.aggregation.scaffold import Scaffold
 from ripieno.trainers.data.client_partition import Partition
 from ripieno.trainers.errors import AccountantMissing, ClientDiverged, ClientTooSmall
-from ripieno.trainers.hooks.step_hooks import LoopHooks, has_step_hooks
+from ripieno.trainers.hooks.step_hooks import LoopHooks
 from ripieno.trainers.operations.federate.client_state import OWN, enter_client, export_state
 from ripieno.trainers.operations.federate.label_flipping import flip_labels
 from ripieno.trainers.operations.federate.malicious_clients import Attack
@@ -173,8 +173,6 @@ def run_local_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json], 
     terms = () if correction is None else [*model.layout.views(correction.to(context.device))]
     optimizer, hooks = model.optimizer(request.optimizer), LoopHooks(model, context, {}, local=True)
     step = make_step(model, request, data.context, optimizer, hooks, proximal=request.proximal, correction=terms)
-    if context.device.type == "cpu" and request.uses_plain_sgd(context) and not has_step_hooks(context.task):
-        step.step_optimizer = descend
     if request.attack and request.attack.name == "flip_labels":
         step.change_batch = partial(flip_labels, context)
     _require_privacy(request, data)
@@ -207,14 +205,6 @@ def train_client(step: TrainingStep, request: LocalTraining, data: SubsetLoader)
                 break
     step.export_state()
     return TrainingResult(results, per_epoch)
-
-
-def descend(optimizer: torch.optim.Optimizer) -> None:
-    """Take the step of SGD without options. `Optimizer.step` would add a tenth to the time of a small model."""
-    (group,) = optimizer.param_groups
-    for parameter in group["params"]:
-        if (gradient := parameter.grad) is not None:
-            parameter.detach().add_(gradient, alpha=-group["lr"])
 
 
 def check_client_metrics(
