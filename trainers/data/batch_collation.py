@@ -8,9 +8,10 @@ from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor
-from torch.utils.data import Dataset, TensorDataset, default_collate
+from torch.utils.data import Dataset, Subset, TensorDataset, default_collate
 
 from ripieno._shared.run_logging.data_files import reading_data
+from ripieno.trainers.data.image_dataset import Images
 from ripieno.trainers.tasks.huggingface_rows import RowInvalid
 
 CPU = torch.device("cpu")
@@ -25,13 +26,17 @@ def load_batch(
     """Load the samples at `indices` (int64 [B], B >= 1), as a DataLoader with this `collate_fn` would.
 
     A dataset may define a `batch_of` method that builds a whole batch at once. It must equal collating the samples.
-    Cost: 20 µs for 64 images of 28x28 with that method or a TensorDataset; otherwise per sample, as in a DataLoader.
+    Cost: 20 µs for 64 images of 28x28 with that method or if `holds_tensors`; otherwise a DataLoader's.
     """
     if collate is default_collate and hasattr(dataset, "batch_of"):
         with reading_data():
             batch = dataset.batch_of(indices)
     elif collate is default_collate and type(dataset) is TensorDataset:
         batch = [tensor.index_select(0, indices) for tensor in dataset.tensors]
+    elif collate is default_collate and type(dataset) is Subset and holds_tensors(dataset):
+        whole = range(len(dataset.dataset))  # type: ignore[arg-type]  # resolves negative indices
+        rows = torch.tensor([whole[dataset.indices[index]] for index in indices.tolist()], device=CPU)
+        batch = list(load_batch(dataset.dataset, rows))
     else:
         try:
             batch = collate(load_samples(dataset, indices))
@@ -39,6 +44,15 @@ def load_batch(
             error.index = int(indices[min(error.index, len(indices) - 1)])
             raise
     return move_batch(batch, device)
+
+
+def holds_tensors(dataset: Dataset[Any]) -> bool:
+    """Return whether a dataset's samples are rows of tensors in memory, which run no user's code and draw nothing."""
+    if type(dataset) is not Subset:
+        return type(dataset) in (TensorDataset, Images)
+    tensors = dataset.dataset.tensors if type(dataset.dataset) is TensorDataset else ()
+    are_plain = all(each.is_cpu and each.layout is torch.strided and each.is_contiguous() for each in tensors)
+    return are_plain and holds_tensors(dataset.dataset)
 
 
 def move_batch(batch: Any, device: torch.device) -> Any:

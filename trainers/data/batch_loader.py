@@ -20,11 +20,10 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.multiprocessing.reductions import reduce_storage
-from torch.utils.data import Dataset, TensorDataset, default_collate
+from torch.utils.data import Dataset, default_collate
 
 from ripieno._shared.warning_kinds import Warn
-from ripieno.trainers.data.batch_collation import CPU, Collate, load_batch, map_batch
-from ripieno.trainers.data.image_dataset import Images
+from ripieno.trainers.data.batch_collation import CPU, Collate, holds_tensors, load_batch, map_batch
 from ripieno.trainers.model_execution_options import LoaderOptions
 from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
 
@@ -41,7 +40,7 @@ class BatchLoader:
 
     def __init__(self, dataset: Dataset[Any], collate: Collate, device: torch.device, options: LoaderOptions) -> None:
         self._dataset, self._collate, self._device, self._options = dataset, collate, device, options
-        self._may_be_random = collate is not default_collate or type(dataset) not in (TensorDataset, Images)
+        self._may_be_random = collate is not default_collate or not holds_tensors(dataset)
         self._processes: ProcessPoolExecutor | None = None
         self._pinning: ThreadPoolExecutor | None = None
         self._pending: dict[tuple[int, bytes], Future[Any]] = {}

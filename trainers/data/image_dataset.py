@@ -29,17 +29,17 @@ class Images(Dataset[tuple[Tensor, Tensor]]):
         return len(self.labels)
 
     def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
-        images, labels = self.batch_of(torch.tensor([index]))
+        images, labels = self.batch_of(torch.tensor([range(len(self))[index]]))
         return images[0], labels[0]
 
     def batch_of(self, indices: Tensor) -> tuple[Tensor, Tensor]:
         """Gather and normalize a batch.
 
         Args:
-            indices: Sample numbers, int64 [B].
+            indices: Sample numbers from 0, int64 [B].
 
         Returns:
             Images [B, 1, height, width] and labels [B].
         """
-        images = self.pixels[indices].unsqueeze(1).float().sub_(self.mean).div_(self.deviation)
-        return images, self.labels[indices]
+        images = self.pixels.index_select(0, indices).unsqueeze(1).float().sub_(self.mean).div_(self.deviation)
+        return images, self.labels.index_select(0, indices)
