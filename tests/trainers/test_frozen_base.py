@@ -1,6 +1,7 @@
 """A large frozen base is loaded once for each worker and not copied, and the results are those of a copied one."""
 
 import gc
+from itertools import pairwise
 
 import pytest
 import torch
@@ -40,15 +41,15 @@ class Adapted(nn.Module):
 
 
 class Counted(Task):
-    def __init__(self, variant=""):
-        self.variant, self.builds = variant, 0
+    def __init__(self, variant="", samples=16):
+        self.variant, self.samples, self.builds = variant, samples, 0
 
     def model(self):
         self.builds += 1
         return Adapted(self.variant)
 
     def data(self, split):
-        inputs = torch.randn(16, WIDTH, generator=torch.Generator().manual_seed(list(Split).index(split)))
+        inputs = torch.randn(self.samples, WIDTH, generator=torch.Generator().manual_seed(list(Split).index(split)))
         return TensorDataset(inputs, inputs[:, :3].argmax(1))
 
 
@@ -101,6 +102,39 @@ def test_a_modified_base_is_named_also_at_the_retry(small_base):
 def test_a_model_that_does_not_load_its_own_state_is_still_refused(small_base):
     with pytest.raises(ModelUnsupported, match=r"head\.bias"):
         run_kind("init", {}, {"model": {}}, Context(Counted("forgets"), 0))
+
+
+def run_round(context, overrides, checksums=()):
+    """Return a round's results, and the length of `checksums` after its clients and after its aggregation."""
+    weights = run_kind("init", {}, {"model": {}}, context)[0]["weights"] | overrides
+    context.model({}).load(weights)
+    context.model({}).weights()
+    counts = [len(checksums)]
+    each = [{**STEPS, "client": name, "simulated": None, "epochs": 1, "round": 1} for name in "abcde"]
+    updates, _ = run_kind("local_update_bundle", {"weights": weights}, {"model": {}, "each": each}, context)
+    counts.append(len(checksums))
+    inputs = {"weights": weights, **{f"update.{number}": update for number, update in enumerate(updates.values())}}
+    infos = [{"id": number, "client": str(number), "samples": 1} for number in range(len(updates))]
+    params = {"updates": infos, "rule": {"name": "learned_step"}, "population": 5, "model": {}, "round": 1}
+    outputs, metrics = run_kind("combine", inputs, {**params, "proxy": {"split": "test", "samples": 60}}, context)
+    counts.append(len(checksums))
+    hashes = {name: fingerprint(value) for name, value in (updates | outputs).items()}
+    return (hashes, metrics), [after - before for before, after in pairwise(counts)]
+
+
+@pytest.mark.parametrize("is_loaded", [False, True])
+@pytest.mark.parametrize("variant", ["", "modifies", "modifies in evaluation"])
+def test_a_bundle_of_clients_and_the_servers_passes_each_read_the_base_once(monkeypatch, variant, is_loaded):
+    overrides = {"frozen.base": torch.eye(WIDTH)} if is_loaded else {}
+    expected, _ = run_round(Context(Counted(variant, 90), 0), overrides)
+    assert expected[1]["counted"] == (0 if variant == "modifies" else 5)
+    assert variant == "modifies" or "proxy_loss_after" in expected[1]
+    checksums, sum_bits = [], frozen_parameters.sum_bits
+    monkeypatch.setattr(frozen_parameters, "BASE_BYTES", BASE_BYTES)
+    monkeypatch.setattr(frozen_parameters, "sum_bits", lambda tensors: checksums.append(1) or sum_bits(tensors))
+    found, counts = run_round(Context(Counted(variant, 90), 0), overrides, checksums)
+    assert found == expected
+    assert variant or counts == [1, 1]
 
 
 def count_host_bases():

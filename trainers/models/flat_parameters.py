@@ -135,6 +135,16 @@ class FlatModel:
         self._quantized.load(weights, self.layout.frozen)
         self.load_buffers(weights)
 
+    def run_checking_base_once[T](self, weights: Tensors, work: Callable[[], T]) -> T:
+        """Return `work()`, which loads many weights with the frozen parameters of `weights`, and may be repeated.
+
+        A frozen base is read once, to find a modification, instead of at each `load` and `weights`.
+        """
+        if not self.has_base:
+            return work()
+        self.load(weights)
+        return self._frozen.run_checking_once(work)
+
     def align(self, weights: Tensors) -> Tensors:
         """Return the weights, moved if necessary so that `load` can share most of them."""
         return {**weights, PARAMETERS: self._storage.align(weights[PARAMETERS])}

@@ -43,6 +43,29 @@ class FrozenParameters:
         self._lent: WeakValueDictionary[str, Tensor] = WeakValueDictionary()  # so that all readers share one copy
         is_compared = device.type == "cpu" and len(self._sources) == len(parameters)
         self._sums = None if is_compared else sum_bits(parameters.values())
+        self._held: Tensors | None = None  # the loaded overrides, while the checksums are deferred
+        self._overrides: Tensors = {}
+        self._is_modified_in_use = False
+
+    def run_checking_once[T](self, work: Callable[[], T]) -> T:
+        """Return `work()`, with one checksum at its end for all of its `load` and `find_modified`. Call after `load`.
+
+        If that finds a modification, the work is repeated with all checks, as is all later work.
+        """
+        if self._sums is None or self._is_modified_in_use or self._held is not None:
+            return work()
+        self._held = self._overrides
+        try:
+            result = work()
+        finally:
+            self._end_deferral()
+        return work() if self._is_modified_in_use else result
+
+    def _end_deferral(self) -> None:
+        if self._held is not None:
+            self._held, self.verified = None, False
+            self._is_modified_in_use = bool(self._list_modified())
+            self.verified = not self._is_modified_in_use
 
     def read(self, name: str) -> Tensor:
         """Return an original value on the host. It must not be modified."""
@@ -61,6 +84,10 @@ class FrozenParameters:
 
     def load(self, overrides: Tensors) -> None:
         """Give the parameters these host values, and the others their original ones. Only those that differ move."""
+        if (held := self._held) is not None:
+            if held.keys() == overrides.keys() and all(held[name] is overrides[name] for name in held):
+                return
+            self._end_deferral()
         stale = set() if self._sums is None or self.verified else self._list_modified()
         self._recover(stale)
         self.copies |= {name: self.read(name) for name in overrides if name not in self.copies}
@@ -71,10 +98,12 @@ class FrozenParameters:
             self.parameters[name].data = sources[name].to(self._device, copy=True)
         if stale and self._sums is not None:
             self._sums = sum_bits(self.parameters.values())
-        self._sources, self.verified = sources, False
+        self._sources, self._overrides, self.verified = sources, overrides, False
 
     def find_modified(self) -> Scalar:
         """Return the index of the first parameter that was modified since `load`, or -1."""
+        if self._held is not None:
+            return -1
         if self._sums is not None:
             return find_first_difference(sum_bits(self.parameters.values()), self._sums)
         pairs = enumerate(self.parameters.items())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from ripieno.trainers.operations.operation_interface import Json, Kind, Outputs
@@ -21,6 +22,11 @@ def repeat_for_clients(kind: Kind) -> Kind:
     """
 
     def run(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+        arguments: Any = params["model"]
+        work, model = partial(run_each, inputs, params, context), context.find_model_with_base(arguments)
+        return work() if model is None else model.run_checking_base_once(inputs["weights"], work)
+
+    def run_each(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
         each: Any = params["each"]
         outputs: dict[str, Tensors] = {}
         metrics: dict[str, float] = {}

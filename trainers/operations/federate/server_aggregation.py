@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from math import isfinite, isnan, sqrt
 from typing import Any
 
@@ -101,11 +102,11 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     """
     request = msgspec.convert(params, CombineParams)
     rule, context = make_rule(request.rule), context.for_work(request.round or context.work_id)
-    layout = context.model(request.model).layout
+    model = context.model(request.model)
     weights = inputs["weights"]
     for name, value in inputs.items():
         if name == "weights" or name.startswith(("update.", "base.")):
-            layout.require_fits(name, value)
+            model.layout.require_fits(name, value)
     sent = [_make_update(infos, inputs) for infos in sorted(request.updates, key=lambda info: info.id)]
     updates = [update for update in sent if _is_usable(update, rule)]
     server = {**inputs.get("server", {}), **inputs.get("step_state", {})}
@@ -118,14 +119,8 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
         options = msgspec.structs.asdict(request.proxy)
         proxy = Proxy(context.with_whole_splits(), request.model, fixed_tensors=select_frozen(weights), **options)
         cohort = Cohort(weights, scaled, request.population, _select_rule_state(server), request.optimizer is not None)
-        with context.randomness():  # also seeds random augmentation of the proxy samples
-            combined = GuardedRule(rule).combine(cohort, proxy)
-            if rule.uses_proxy and not proxy.balanced:
-                lacking = {f"proxy_lacks.{label}": 1.0 for label in proxy.drawn.missing[:20]}
-                combined = combined._replace(metrics={**combined.metrics, **lacking})
-            is_tested = request.round == 1 and proxy.simulated
-            if rule.uses_proxy and is_tested and is_shifted(proxy, weights):
-                combined = combined._replace(metrics={**combined.metrics, "proxy_shifted": 1.0})
+        work = partial(_apply_rule, rule, cohort, proxy, request.round)
+        combined = model.run_checking_base_once(weights, work) if rule.uses_proxy else work()
     if updates and (request.optimizer is not None or has_step_hooks(context.task)):
         combined = _take_server_step(request, weights, combined, server, context)
     by_id = {info.id: info for info in request.updates}
@@ -140,6 +135,18 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     rest = {name: tensor for name, tensor in combined.state.items() if name not in shared}
     state = {name: value for name, value in (("server", shared), ("step_state", rest)) if value}
     return {"weights": {**combined.weights, **select_frozen(weights)}, **state}, metrics
+
+
+def _apply_rule(rule: Rule, cohort: Cohort, proxy: Proxy, round_: int) -> AggregationResult:
+    """Return the rule's result, with the metrics about the proxy set."""
+    with proxy.context.randomness():  # also seeds random augmentation of the proxy samples
+        combined = GuardedRule(rule).combine(cohort, proxy)
+        metrics = dict(combined.metrics)
+        if rule.uses_proxy and not proxy.balanced:
+            metrics |= {f"proxy_lacks.{label}": 1.0 for label in proxy.drawn.missing[:20]}
+        if rule.uses_proxy and round_ == 1 and proxy.simulated and is_shifted(proxy, cohort.weights):
+            metrics["proxy_shifted"] = 1.0
+    return combined._replace(metrics=metrics)
 
 
 def _take_server_step(
