@@ -56,11 +56,17 @@ def is_text_model(task: Task, model: Any) -> bool:
     return bool(known) and find_tokenizer(task, model) is not None
 
 
-def export_text_model(task: Task, model: Any, folder: Path, logged: LoggedModel) -> None:
+def export_text_model(
+    task: Task, model: Any, folder: Path, logged: LoggedModel, checked: set[bool] | None = None
+) -> None:
     """Write the model with its tokenizer, load it again, and check it on two batch shapes. Modifies `model`.
 
     A peft model is stored as its adapter and the name of its base. If the base checkpoint does not fit the adapter as
     it is, or there is no pipeline for it, the adapter is merged into the base instead.
+
+    Args:
+        checked: Shared by models that differ only in their weights. Of those, the first one with a merged adapter is
+            checked, and the first one without. This call adds its case.
     """
     objective, tokenizer = get_objective(type(get_base(model)).__name__), find_tokenizer(task, model)
     ids = torch.arange(14).view(2, 7) % len(tokenizer)
@@ -69,7 +75,8 @@ def export_text_model(task: Task, model: Any, folder: Path, logged: LoggedModel)
     has_pipeline = objective in PIPELINES and not is_chat
     merges = is_adapter(model) and not (has_pipeline and fits_base_checkpoint(model))
     model = model.float() if merges else model  # a 16-bit base would round the adapter's update away
-    expected = [(batch, _compute_logits(model, batch)) for batch in (ids, ids[:1, 2:])]
+    checked = set() if checked is None else checked
+    expected = [] if merges in checked else [(batch, _compute_logits(model, batch)) for batch in (ids, ids[:1, 2:])]
     model = model.merge_and_unload() if merges else model
     columns = getattr(task, "text", ()) if objective in ("classification", "answering", "seq2seq") else ()
     pair = isinstance(columns, tuple) and len(columns) == 2
@@ -92,6 +99,8 @@ def export_text_model(task: Task, model: Any, folder: Path, logged: LoggedModel)
             interface if is_chat else replace(interface, kind="text", columns=[name or "text" for name in names])
         )
         _save_with_predictor(task, model, interface, folder, mlmodel)
+    if merges in checked:
+        return
 
     loaded = mlflow.pyfunc.load_model(str(folder))
     for batch, logits in expected:
@@ -103,6 +112,7 @@ def export_text_model(task: Task, model: Any, folder: Path, logged: LoggedModel)
     for texts in ([f"a{mask}"], [f"a short text{mask}", f"a second text that is longer{mask}"]):
         rows: Any = [dict.fromkeys(names, text) for text in texts] if pair else texts
         loaded.predict(rows, {"max_new_tokens": 1} if generates else None)
+    checked.add(merges)
 
 
 def _save_pipeline(
