@@ -34,6 +34,7 @@ BENCHMARKS = {
     "search_reading": "time of `show` and `resume` for a killed search of 20,000 trials",
     "search_tables": "searchers on published training results, against Optuna and Syne Tune; --part METHOD or flight",
     "search_throughput": "trials/s, against Tune and Optuna; --part function, tune, tune_sizes, checkpoints or NAME",
+    "shared_work": "CPU time with frozen blocks or padding, against Optuna and pfl; --part CASE; needs the Hub",
     "merge_quality": "accuracy of each merge method on fine-tunes for Fashion-MNIST tasks; --part training, trials",
     "merge_speed": "file-to-file merges against mergekit: time, memory and exactness; --part 4 (GB) or limit",
     "model_compression": "file size and accuracy after `compress`, for an MLP and MiniLM; --part mlp or minilm",

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 from benchmarks.checks import RESULTS, Row
+from benchmarks.shared_work.cases import CASES
 from docs.benchmark_summaries import list_headlines, list_results, list_verdicts
 
 ROOT = Path(__file__).parents[1]
@@ -552,6 +553,17 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "search_reading", "search_reading",
         {"Trials": "trials", "Reports each": "reports", "`show`, s": "show, s", "Its start-up, s": "start-up, s",
          "`resume`, s": "resume, s"},
+    ),
+    "shared_work": Table(
+        "shared_work --part CASE --traces FOLDER", " ".join(f"shared_work_{case}" for case in CASES),
+        {"Case": "case", "System": "system", "CPU time, s": with_range("CPU, s"), "Over the peer": "over the peer",
+         "Accuracy, %": with_range("accuracy, %")},
+        having="system",
+    ),
+    "shared_work_attempts": Table(
+        "shared_work --part CASE", "shared_work_dropout shared_work_augmentation",
+        {"Case": "case", "Sharing off, s": with_range("sharing off, s"),
+         "Added by sharing, %": with_range("added, %")},
     ),
     "table_size": Table(
         "table_size", "table_size",

@@ -1,0 +1,1 @@
+"""The CPU time of searches and federations, against Optuna and pfl-research."""
