@@ -14,6 +14,8 @@ import sys
 import time
 from pathlib import Path
 
+from ripieno._shared.paused_gc import pause_gc
+
 POLL_S = 1.0
 GRACE_S = 10.0
 """Idle time before shutdown. A process started just before the last user died may not have connected yet."""
@@ -27,11 +29,12 @@ def main() -> None:
         os._exit(0)
     os.setsid()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # so that Ray is stopped and its folder removed
-    import ray  # starts threads, so it must be imported after the fork
+    with pause_gc():
+        import ray  # starts threads, so it must be imported after the fork
 
-    from ripieno.cluster.launchers import connect_to_ray
-    from ripieno.cluster.launchers.node_liveness import get_current_node, is_node_reachable
-    from ripieno.cluster.launchers.ray_queries import has_other_drivers
+        from ripieno.cluster.launchers import connect_to_ray
+        from ripieno.cluster.launchers.node_liveness import get_current_node, is_node_reachable
+        from ripieno.cluster.launchers.ray_queries import has_other_drivers
 
     kept, used = int(sys.argv[1]), Path(sys.argv[2])
     os.set_inheritable(kept, False)

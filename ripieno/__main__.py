@@ -6,8 +6,13 @@ def main() -> None:
     from ripieno.orchestrator.runtime.workers.python_hash_seed import init_command
 
     init_command()
-    from ripieno.orchestrator.cli import main as command
+    from ripieno._shared.paused_gc import pause_gc
 
+    with pause_gc():
+        from ripieno.orchestrator.cli import build_command
+        from ripieno.orchestrator.cli import main as command
+
+        build_command()
     command()
 
 

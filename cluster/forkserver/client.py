@@ -19,6 +19,7 @@ from stat import S_IMODE
 from tempfile import gettempdir
 from typing import NamedTuple, Self
 
+from ripieno._shared.paused_gc import pause_gc
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.cluster.fork_hooks import cancel_close_on_fork, close_on_fork
 from ripieno.cluster.forkserver.daemonization import fork_daemon
@@ -195,8 +196,9 @@ class ForkServer:
             ImportError, OSError: The server was not started.
         """
         with set_variables(self.environment):
-            for module in shared:
-                importlib.import_module(module)
+            with pause_gc():
+                for module in shared:
+                    importlib.import_module(module)
             with _lock_folder(self.name, os.environ) as (folder, address), _listen(folder, address) as listener:
                 fork_daemon(self.name, listener.fileno(), folder, self.modules, reset)
                 connection = socket.socket(socket.AF_UNIX)

@@ -8,9 +8,9 @@ import signal
 import sys
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
 from concurrent import futures
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import cache, partial
 from itertools import accumulate
@@ -86,6 +86,25 @@ ChoosePlace: TypeAlias = Callable[[Allocation, Sequence[Node]], None]
 """Given a member and the nodes that it was on, sets its `next_reservation`, unless it must restart in place."""
 
 log = structlog.get_logger(__name__)
+
+_prestarted: list[Any] = []  # shared actors that no launcher has taken yet
+
+
+@contextmanager
+def prestart_shared_actor() -> Iterator[None]:
+    """Start the actor that the first members on a private instance will share.
+
+    Ray would not wait for a prestarted process that is still importing, but start a second one.
+    """
+    _prestarted.append(_start_shared_actor())
+    try:
+        yield
+    finally:
+        _prestarted.clear()
+
+
+def _start_shared_actor() -> Any:
+    return get_actor_class().options(num_cpus=0, max_concurrency=2 * MEMBERS_PER_ACTOR).remote()
 
 
 class RayLauncher:
@@ -346,7 +365,10 @@ class RayLauncher:
         used = Counter(id(launch.actors[0]) for launch in self._running.values())
         free = next((actor for actor in self._shared if used[id(actor)] < MEMBERS_PER_ACTOR), None)
         if free is None:
-            free = get_actor_class().options(num_cpus=0, max_concurrency=2 * MEMBERS_PER_ACTOR).remote()
+            try:
+                free = _prestarted.pop()
+            except IndexError:
+                free = _start_shared_actor()
             self._shared.append(free)
         return free
 

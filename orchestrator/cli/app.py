@@ -6,7 +6,7 @@ import json as json_
 import re
 import shlex
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from importlib.metadata import PackageNotFoundError, version
@@ -18,6 +18,7 @@ import typer
 from rich.console import Console
 from rich.text import Text
 
+from ripieno._shared.paused_gc import pause_gc
 from ripieno.cluster.child_process_entry_points import fork_by_default
 from ripieno.orchestrator.cli import admin_commands, queue_commands, run_inspection_commands
 from ripieno.orchestrator.cli.controller_commands import service
@@ -64,6 +65,7 @@ from ripieno.orchestrator.engine.storage.run_folder import RunFolder
 from ripieno.orchestrator.errors import BadInput, JournalHeld, NoPlace, RipienoError
 from ripieno.orchestrator.runs.location.entry_points import PREDICT, RUN_COMMAND, RUN_SPEC, STORED_RUN, Call
 from ripieno.orchestrator.runtime.user_code.import_path import add_import_paths
+from ripieno.orchestrator.runtime.workers.python_hash_seed import is_command
 from ripieno.orchestrator.supported_platforms import CLIENT_ADVICE, CLUSTER_PACKAGES, is_linux, require_linux
 
 if TYPE_CHECKING:
@@ -201,15 +203,17 @@ def run(
     ]
     if resume and name is None:
         raise typer.BadParameter("--resume needs --name to identify the run to resume.")
-    from ripieno.orchestrator.cli.log_config import log_to_stderr
-    from ripieno.orchestrator.cli.resume_from_storage import read_submitted_spec, restore_for_resume
-    from ripieno.orchestrator.cli.spec_from_task_file import build_default_spec, format_spec
-    from ripieno.orchestrator.engine.storage.run_lookup import remember_state_folder
-    from ripieno.orchestrator.runs.preflight import check as check_spec
-    from ripieno.orchestrator.runs.preflight.check_cluster_capacity import make_capacity_check
-    from ripieno.orchestrator.runs.preflight.locate_spec import locate_spec
-    from ripieno.orchestrator.runtime.user_code.kept_code import freeze_code
-    from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
+    with pause_gc() if is_command() else nullcontext():
+        from ripieno.orchestrator.cli.log_config import log_to_stderr
+        from ripieno.orchestrator.cli.resume_from_storage import read_submitted_spec, restore_for_resume
+        from ripieno.orchestrator.cli.spec_from_task_file import build_default_spec, format_spec
+        from ripieno.orchestrator.engine.storage.run_lookup import remember_state_folder
+        from ripieno.orchestrator.runs.lifecycle.garbage_collection import collect_rarely
+        from ripieno.orchestrator.runs.preflight import check as check_spec
+        from ripieno.orchestrator.runs.preflight.check_cluster_capacity import make_capacity_check
+        from ripieno.orchestrator.runs.preflight.locate_spec import locate_spec
+        from ripieno.orchestrator.runtime.user_code.kept_code import freeze_code
+        from ripieno.orchestrator.runtime.workers.ray_prestart import Prestart
 
     derived, show = build_default_spec(spec) if spec else None, _select_output_mode(json, quiet)
     beside = [spec.absolute().parent] if spec and not spec.is_dir() else []  # a project's siblings are not its code
@@ -240,6 +244,7 @@ def run(
             _print_plan(checked, location, prestart, json)
             return
         remember_state_folder(Path(checked.state))
+        context.with_resource(collect_rarely())  # only now, so that the fork server does not inherit it
 
         def run_one(spec: Spec, name: str | None) -> Outcome:
             return _start_or_resume(spec, location, prestart, name, show, resume=resume)

@@ -127,6 +127,9 @@ def submit(
         *(overrides or ()),
         *([] if state is None else [f"state={json.dumps(str(state))}"]),
     ]
+    from ripieno.orchestrator.runs.lifecycle.garbage_collection import collect_rarely
+
+    context.with_resource(collect_rarely())
     from ripieno.orchestrator.runs.client.controller_client import Client
     from ripieno.orchestrator.runs.client.submission import draft_runs, label_files
 

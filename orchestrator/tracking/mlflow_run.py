@@ -22,6 +22,7 @@ from ripieno.orchestrator.engine.storage.mlflow_uris import SQLITE, locate_local
 from ripieno.orchestrator.engine.storage.uris import redact_spec
 from ripieno.orchestrator.runtime.result_files.run_id_file import ParentMissing, load_identity, save_identity
 from ripieno.orchestrator.tracking.access_problems import ExperimentDeleted
+from ripieno.orchestrator.tracking.empty_database import reuse_empty_database
 from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_writer_connection import Hello
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
@@ -142,7 +143,8 @@ def open_run(hello: Hello, started: Started) -> MlflowRun:
 def open_experiment(uri: str, name: str) -> tuple[MlflowClient, str]:
     """Return a client and the ID of the experiment, which is created if necessary. Raises ExperimentDeleted."""
     with lock_database(uri):
-        client = _Client(uri)
+        with reuse_empty_database(uri):
+            client = _Client(uri)
         return client, _get_or_create_experiment(client, uri, name)
 
 

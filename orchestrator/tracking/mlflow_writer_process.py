@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import gc
 import logging
 import os
 import signal
@@ -17,13 +16,14 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
+from ripieno._shared.paused_gc import pause_gc
 from ripieno._shared.run_logging.data_files import WatchedFiles, watch_files
 from ripieno._shared.warning_kinds import Warn
 from ripieno.cluster.gpu_visibility import NO_GPUS
@@ -512,7 +512,7 @@ def _sample_system_metrics(inbox: Inbox, zero_ms: int) -> None:
 
 def _check_access(request: CheckAccess) -> Problem | None:
     try:
-        with _pause_gc():
+        with pause_gc():
             import_for_metrics()
             from ripieno.orchestrator.tracking.access_check import find_problem
     except ImportError as error:
@@ -523,7 +523,7 @@ def _check_access(request: CheckAccess) -> Problem | None:
 def _open(hello: Hello, started: Started) -> MlflowRun:
     # catching up reads long metric histories, and no training is waiting
     raise_timeout(CATCHING_UP_TIMEOUT_S if hello.catching_up else SUBMITTED_TIMEOUT_S if read_queue_tags() else 0)
-    with _pause_gc():
+    with pause_gc():
         import_for_metrics()  # only now, so that a missing MLflow is an ordinary tracking failure
         from ripieno.orchestrator.tracking.mlflow_run import open_run
 
@@ -546,22 +546,12 @@ def _send_user_records(records: UserRecords, budget_s: float) -> str:
 
 
 def _export_model(run: MlflowRun, files: ModelFiles, paths: Sequence[str], watched: WatchedFiles) -> Export:
-    import_for_models()
-    from ripieno.orchestrator.tracking.mlflow_logged_model import export_model
+    with pause_gc():
+        import_for_models()
+        from ripieno.orchestrator.tracking.mlflow_logged_model import export_model
 
     with watch_files(watched):
         return export_model(run, files, paths)
-
-
-@contextlib.contextmanager
-def _pause_gc() -> Iterator[None]:
-    """Disable garbage collection, which takes a quarter of MLflow's import time and frees nothing."""
-    gc.disable()
-    try:
-        yield
-    finally:
-        gc.freeze()
-        gc.enable()
 
 
 def _upload_code(run: MlflowRun, started: Started, folder: Path) -> None:

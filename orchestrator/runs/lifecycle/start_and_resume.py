@@ -89,6 +89,7 @@ def resume_run(
         if private := PrivateDirectory.find(run.started.folder):  # a submitted run may resume without its controller
             private.prepare()
         activate_environment(run.spec, run.files.state, Path(run.started.folder))
+        prestart.is_resuming = True
         prestart.begin(run.spec)
         with chdir(run.started.folder if Path(run.started.folder).is_dir() else "."):  # tracking.uri may be relative
             stored = run.spec.model_copy(update={"state": str(state)})

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
+from functools import cache
 from math import nan
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 
 KEY = "task_args"
 COMPARED_SAMPLES = 4
+
+type Describe = Callable[[Context, Spec], object]
 
 
 class Setting(NamedTuple):
@@ -92,6 +95,7 @@ def check_searched_arguments(spec: Spec, number: int, context: Context) -> Itera
     from ripieno.trainers.dry_run import describe_user_error
 
     stage = preview_stage(spec, number)
+    describe_first = cache(lambda describe: describe(context, stage))  # once for all settings
     for setting in list_settings(stage):
         try:
             own = context.for_model(setting.changes)
@@ -102,7 +106,7 @@ def check_searched_arguments(spec: Spec, number: int, context: Context) -> Itera
             why = f"with {setting.label}, {call} fails: {describe_user_error(error)}."
             yield Violation((setting.keys,), f"{format_keys(setting.keys)}: {why}")
         else:
-            if why := _explain_conflict(spec, number, context, own):
+            if why := _explain_conflict(spec, number, context, own, describe_first):
                 yield reject(setting.keys, why)
                 return
 
@@ -146,7 +150,9 @@ def check_ranking_by_loss(stage: Spec, context: Context, model: Mapping[str, Any
         yield reject(found.keys, why)
 
 
-def _explain_conflict(spec: Spec, number: int, context: Context, own: Context) -> str:
+def _explain_conflict(
+    spec: Spec, number: int, context: Context, own: Context, describe_first: Callable[[Describe], object]
+) -> str:
     """Return why the trials of a stage cannot have the Task of `own` beside that of `context`, or ""."""
     from ripieno.trainers import Split
     from ripieno.trainers.tasks.lightning import LightningTask
@@ -161,15 +167,14 @@ def _explain_conflict(spec: Spec, number: int, context: Context, own: Context) -
             "runs once. Load the weights in Task.model instead, or run one `train` for each value."
         )
     with suppress(Exception, SystemExit):  # the dry run reports errors of the user's code
-        model = stage.section.pick_example_model()
-        if is_started and _list_shapes(context, model) != _list_shapes(own, model):
+        if is_started and describe_first(_describe_shapes) != _describe_shapes(own, stage):
             return "changes the model's tensors, but all trials start from one model. Remove it, or that start."
-        if is_started and _describe_frozen(context, stage) != _describe_frozen(own, stage):
+        if is_started and describe_first(_describe_frozen) != _describe_frozen(own, stage):
             return (
                 "changes which parameters are frozen, or their values, but all trials start from one model. Search "
                 "the key `frozen` instead, or run one `train` for each value."
             )
-        if is_started and _describe_initial(context, model) != _describe_initial(own, model):
+        if is_started and describe_first(_describe_initial) != _describe_initial(own, stage):
             return (
                 "changes the initial values of the model's parameters or buffers, which the start model replaces. Keep "
                 "such a value in a plain attribute or a buffer with persistent=False, or remove that start."
@@ -220,9 +225,14 @@ def _describe_frozen(context: Context, stage: Spec) -> list[list[int]]:
     return [checksum.tolist() for checksum in layout.frozen_hash.values()]
 
 
-def _describe_initial(context: Context, model: Mapping[str, Any]) -> dict[str, str]:
+def _describe_initial(context: Context, stage: Spec) -> dict[str, str]:
     """Return the sum of each tensor that a start model would replace. As text, NaN equals itself."""
-    return {name: repr(tensor.double().sum().item()) for name, tensor in context.make_first_weights(model).items()}
+    weights = context.make_first_weights(stage.section.pick_example_model())
+    return {name: repr(tensor.double().sum().item()) for name, tensor in weights.items()}
+
+
+def _describe_shapes(context: Context, stage: Spec) -> dict[str, tuple[int, ...]]:
+    return _list_shapes(context, stage.section.pick_example_model())
 
 
 def _list_shapes(context: Context, model: Mapping[str, Any]) -> dict[str, tuple[int, ...]]:

@@ -18,6 +18,7 @@ import structlog
 from ripieno._shared.machine_size import measure_machine
 from ripieno.cluster.forkserver import ForkServer, ForkServerUnavailable
 from ripieno.cluster.runtime_environment import ENVIRONMENT_ENV
+from ripieno.orchestrator.runtime.user_code.preloadable_libraries import list_preloadable
 from ripieno.orchestrator.runtime.workers.controller_fork_server import get_controller_fork_server
 from ripieno.orchestrator.runtime.workers.python_hash_seed import HASH_SEED, forget_command, get_hash_seed, is_command
 from ripieno.orchestrator.spec import Spec
@@ -29,6 +30,8 @@ WORKER_MODULES = (
     "ripieno.trainers.package_exports",
     "ripieno.orchestrator.runtime.workers.work_item_execution",
     "ripieno.orchestrator.engine.tensor_store.shared_memory_store",
+    "ripieno.protos.ripieno_pb2",
+    "numpy.ma",  # the first `numpy.unique` imports it
 )
 """Modules that every worker imports."""
 
@@ -66,6 +69,7 @@ class Prestart:
         self.fork_server: ForkServer | None = None  # None until begin()
         self.gpu = ""  # the name of a worker's GPU, if the dry run used one
         self.only_checks = False  # no run follows, so no node may be started
+        self.is_resuming = False  # the run's code is not the one on the import path
         self._thread: Thread | None = None
         self._ready, self._closed = Event(), Event()
         self._error: Exception | None = None
@@ -78,7 +82,8 @@ class Prestart:
         shared = get_controller_fork_server()
         if self._thread is None and not spec.of_files:
             inherited = ForkServer.get_inherited()
-            self.fork_server = server = shared or select_fork_server(inherited, spec, get_hash_seed())
+            libraries = () if shared or self.is_resuming else _list_task_libraries(spec)
+            self.fork_server = server = shared or select_fork_server(inherited, spec, get_hash_seed(), libraries)
             held = None if server == inherited else _fork_from_command(server, spec.threads)
             self._thread = Thread(target=self._hold, args=(spec, server, held), name="prestart", daemon=True)
             self._thread.start()
@@ -100,8 +105,11 @@ class Prestart:
                 with suppress(ForkServerUnavailable):  # reported later, where the fork server is needed
                     stack.enter_context(held or fork_server.acquire())
                 from ripieno.cluster.launchers import connect_to_ray
+                from ripieno.cluster.launchers.ray_launcher import prestart_shared_actor
 
                 stack.enter_context(connect_to_ray(self.address, **_size_local_ray(spec)))
+                if self.address is None:
+                    stack.enter_context(prestart_shared_actor())
             except Exception as error:
                 self._error = error
             self._ready.set()
@@ -114,6 +122,19 @@ class Prestart:
         self._closed.set()
         if self._thread is not None and kind is None:
             self._thread.join()
+
+
+def _list_task_libraries(spec: Spec) -> Sequence[str]:
+    """Return the libraries to preload. With GPUs there are none, since an import may initialize CUDA.
+
+    Nor are there any for the verbs that may switch to the code of the runs that they name.
+    """
+    stages = [spec, *(extract_stage(spec, number + 1) for number in range(len(spec.then)))]
+    if not (spec.task and (spec.train or spec.search or spec.federate)) or spec.served:
+        return ()
+    if any(stage.resources.per_worker.gpu or stage.trainer or stage.task != spec.task for stage in stages):
+        return ()
+    return list_preloadable(spec.task)
 
 
 def _fork_from_command(server: ForkServer, threads: int) -> socket.socket | None:
@@ -159,7 +180,9 @@ def _restore_sigterm_handler() -> None:
         signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGTERM))
 
 
-def select_fork_server(existing: ForkServer | None, spec: Spec, hashed_by: str) -> ForkServer:
+def select_fork_server(
+    existing: ForkServer | None, spec: Spec, hashed_by: str, libraries: Sequence[str] = ()
+) -> ForkServer:
     """Return the given fork server if it suits this run's workers, or else a new, unstarted one."""
     if ENVIRONMENT_ENV in os.environ and existing == get_controller_fork_server():
         existing = None  # it has imported its modules without the run's environment
@@ -169,7 +192,7 @@ def select_fork_server(existing: ForkServer | None, spec: Spec, hashed_by: str) 
     elif spec.command is not None or spec.searches_objective:  # their workers need no torch
         return existing or ForkServer.new((SEARCH_WORKER_MODULE,) if spec.searches_objective else ())
     else:
-        modules = (*WORKER_MODULES, *(TRAINER_MODULES[spec.trainer.name] if spec.trainer else ()))
+        modules = (*WORKER_MODULES, *(TRAINER_MODULES[spec.trainer.name] if spec.trainer else ()), *libraries)
     environment = build_worker_environment(spec, hashed_by)
     reusable = existing is not None and existing.environment == environment and set(modules) <= set(existing.modules)
     return existing if existing is not None and reusable else ForkServer.new(modules, environment)
@@ -195,7 +218,7 @@ def build_base_environment(threads: int, hashed_by: str) -> Mapping[str, str]:
 def _size_local_ray(spec: Spec) -> Mapping[str, Any]:
     """Size a local Ray: CPUs for the largest stage, and actors for the first stage.
 
-    Workers that can share an actor count once; see `cluster.launchers.ray_launcher.can_share_actor`.
+    Workers that can share an actor do not count; see `cluster.launchers.ray_launcher.can_share_actor`.
     """
     from ripieno.orchestrator.runtime.workers.resource_reservations import (
         count_worker_hosts,
@@ -212,7 +235,7 @@ def _size_local_ray(spec: Spec) -> Mapping[str, Any]:
     task_cpus = measure_machine().cpus if spec.searches_objective else 0  # for Ray tasks that trials start
     return {
         "cpus": task_cpus + max(math.ceil(sum(needs.cpu for needs in stage)) for stage in stages),
-        "actors": 1 + (0 if spec.served else own_actors * hosts),
+        "actors": 0 if spec.served else own_actors * hosts,
         **({"runs_user_tasks": True} if _may_run_ray_tasks(spec) else {}),
     }
 

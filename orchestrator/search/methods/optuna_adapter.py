@@ -14,14 +14,13 @@ from optuna.distributions import BaseDistribution, CategoricalDistribution, Floa
 from optuna.samplers import BaseSampler
 from optuna.storages import BaseStorage, InMemoryStorage
 from optuna.trial import FrozenTrial, Trial, TrialState
-from scipy.special import log_ndtr, ndtr
 
 from ripieno.orchestrator.engine.core.messages import Json
 from ripieno.orchestrator.engine.spaces.search_space import Choice, Config, Float, Parameter, Space
 from ripieno.orchestrator.engine.spaces.trial_score import WORST
 from ripieno.orchestrator.search.methods.searcher_interface import TrialRecord
 
-_SCIPY_CDFS = {"_log_ndtr": log_ndtr, "_ndtr": ndtr}
+_CDF_NAMES = ("_log_ndtr", "_ndtr")
 _CDF_LOCK, _LOG_LOCK = Lock(), Lock()
 
 
@@ -43,10 +42,12 @@ def use_scipy_cdfs() -> Iterator[None]:
 
     The results differ from Optuna's own in the last digits.
     """
+    from scipy import special  # a search whose trials are all random need not import it
+
     functions = getattr(sys.modules.get("optuna.samplers._tpe._truncnorm"), "__dict__", {})  # private, so optional
     with _CDF_LOCK:
-        original = {name: value for name, value in functions.items() if name in _SCIPY_CDFS}
-        functions.update({name: _SCIPY_CDFS[name] for name in original})
+        original = {name: value for name, value in functions.items() if name in _CDF_NAMES}
+        functions.update({name: getattr(special, name[1:]) for name in original})
         try:
             yield
         finally:
