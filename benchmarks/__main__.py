@@ -44,7 +44,7 @@ BENCHMARKS = {
     "step_hooks": "the time that an empty hook, one that uses the model, and `sparse` add to a step",
     "step_overhead": "a step's time and work, against DDP over gloo; --part tasks, scripts, models or counts",
     "scheduler": "Pollux and Philly workloads under each scheduling policy, and decision time; --part NAME",
-    "start_up": "time to the first round and to the end of a ten-round run, against Ray Train; --part code or backlog",
+    "start_up": "time to the first and last round of a short run, against Ray Train; --part code, backlog or cpu",
     "goodput": "goodput and time to a target loss under failures, against Ray Train; or --part saves or audit",
     "method_accuracy": "small accuracy studies of individual methods, on digits and Fashion-MNIST; --part NAME",
     "tracking": "rounds/s with and without tracking, with a real MLflow server on the same machine; or --part lag",

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 
 from benchmarks.goodput.ray_train_environment import REQUIREMENTS, ensure_ray_train_python
 from benchmarks.harness import Report, describe_range
-from benchmarks.start_up import backlog, code_copy, model_and_data
+from benchmarks.start_up import backlog, code_copy, fixed_cost, model_and_data
 from benchmarks.start_up.launch import SystemFailed, Timing, time_ray_train, time_run, time_submit
 from benchmarks.start_up.running_cluster import start_cluster
 
@@ -41,9 +41,11 @@ SUBMITTED, PEER_THERE = System("ripieno submit, warm cluster", False), System("R
 
 
 def measure(*, quick: bool, part: str = "") -> Report:
-    """Run "alone", "cluster", both (""), "code" or "backlog"."""
+    """Run "alone", "cluster", both (""), "code", "backlog" or "cpu"."""
     if part == "backlog":
         return backlog.measure(quick=quick)
+    if part == "cpu":
+        return fixed_cost.measure(quick=quick)
     if part == "code":
         return code_copy.measure(quick=quick)
     repetitions = QUICK if quick else REPETITIONS
