@@ -18,6 +18,7 @@ BENCHMARKS = {
     "local_sgd": "local SGD with stragglers and failures, on a virtual clock: goodput, loss and time to a target",
     "compression": "gradient compression: bytes saved, codec time and accuracy on Fashion-MNIST",
     "controller_load": "10,000 runs on PostgreSQL with a failover (root); --part memory, ui, ray_jobs or confinement",
+    "csv_reading": "CPU time of `read_table` on CSV files of 100 MB, against pyarrow alone",
     "data_loading": "steps/s with samples that are slow to read, against a plain loop with a DataLoader",
     "federated_simulation": "against pfl-research, Flower, Opacus; --part mlp, cnn, small, project, state or privacy",
     "fedlaw": "aggregation rules on Fashion-MNIST; --part 0.1-5-1, a rule, default or imbalanced",

@@ -101,7 +101,7 @@ def _select_type(schemas: Mapping[Path, Any], name: str) -> Any:
 
 def get_column(batch: Any, name: str) -> Any:
     """Return a column of a record batch, or the struct field with this dotted name."""
-    if name in batch.schema.names:
+    if batch.schema.get_all_field_indices(name):
         return batch.column(name)
     parent, _, child = name.rpartition(".")
     return pc.struct_field(get_column(batch, parent), [child])
@@ -127,9 +127,9 @@ def _cast(column: Any, kind: Any) -> Any:
 
 
 def _find_field(schema: Any, name: str, file: Path) -> Any:
-    if schema.names.count(name) > 1:
+    if (count := len(schema.get_all_field_indices(name))) > 1:
         raise DataInvalid(str(file), f"has several columns named {name!r}. Give each column its own name")
-    if name in schema.names:
+    if count:
         if problem := get_problem(schema.field(name)):
             raise DataInvalid(
                 str(file), f"column {name!r}: {problem}, or read the column as text with strings=[{name!r}]"

@@ -49,7 +49,7 @@ def read_table(
     tables = {}
     for file in files:
         with translate_arrow_errors(file.path):
-            schema, batches = read_batches(file, strings)
+            schema, batches = read_batches(file, strings, rebatch=False)
             tables[file.path] = pa.Table.from_batches(list(batches), schema)
     schemas = {name: table.schema for name, table in tables.items()}
     known = [name for schema in schemas.values() for name in schema.names]
@@ -62,10 +62,11 @@ def read_table(
     return pa.Table.from_batches(parts, schema)
 
 
-def read_batches(file: DataFile, strings: Collection[str] = ()) -> tuple[Any, Iterator[Any]]:
+def read_batches(file: DataFile, strings: Collection[str] = (), rebatch: bool = True) -> tuple[Any, Iterator[Any]]:
     """Return a file's schema and record batches, with simplified types and its partition columns appended.
 
-    Parquet and Arrow files are streamed; text files are loaded whole. Use inside `translate_arrow_errors`.
+    Parquet and Arrow files are streamed; text files are loaded whole. With `rebatch`, a CSV file's batches have
+    `BATCH_ROWS` rows, however it was parsed. Use inside `translate_arrow_errors`.
     """
     found = detect_format(file.path)
     if found == "Arrow":
@@ -73,10 +74,12 @@ def read_batches(file: DataFile, strings: Collection[str] = ()) -> tuple[Any, It
     elif found == "Parquet":
         parquet = pq.ParquetFile(file.path, page_checksum_verification=True)
         schema, batches = parquet.schema_arrow, parquet.iter_batches(BATCH_ROWS)
-    else:
-        arguments = file.path, strings, file.encoding
-        table = read_json_records(*arguments) if found == "JSON" else read_delimited(*arguments).table
+    elif found == "JSON":
+        table = read_json_records(file.path, strings, file.encoding)
         schema, batches = table.schema, iter(table.to_batches(BATCH_ROWS))
+    else:
+        table = read_delimited(file.path, strings, file.encoding).table
+        schema, batches = table.schema, table.combine_chunks().to_batches(BATCH_ROWS) if rebatch else table.to_batches()
     added = {name: pa.scalar(value) for name, value in file.partition.items() if name not in schema.names}
     # a decimal may not fit its simpler type, which matters only if the column is selected
     fields = [f if pa.types.is_decimal(f.type) else f.with_type(simplify_type(f.type)) for f in schema]

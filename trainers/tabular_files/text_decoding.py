@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import codecs
 import io
 import re
+from contextlib import suppress
 from pathlib import Path
 
 import pyarrow as pa
@@ -15,7 +17,13 @@ FIX = 'Save the file as UTF-8, or name its encoding, such as encoding="cp1252" i
 
 
 def open_text(file: Path, encoding: str = ENCODING) -> io.TextIOWrapper:
-    """Load a text file, which may be compressed, and return it as a seekable stream with untranslated line ends.
+    """Return the result of `read_as_utf8` as a seekable stream with untranslated line ends."""
+    content = io.BytesIO(read_as_utf8(file, encoding))  # a StringIO would take four times the memory
+    return io.TextIOWrapper(content, "utf-8", newline="")
+
+
+def read_as_utf8(file: Path, encoding: str = ENCODING) -> bytes:
+    """Load a text file, which may be compressed, and return it in UTF-8 without a byte order mark.
 
     Raises:
         DataInvalid: The file is unreadable, binary or in another encoding, or the encoding is unknown.
@@ -25,6 +33,11 @@ def open_text(file: Path, encoding: str = ENCODING) -> io.TextIOWrapper:
             content: bytes = stream.read()
     except (OSError, pa.ArrowException) as error:
         raise DataInvalid(str(file), f"cannot be read ({error})") from error
+    if encoding == ENCODING and b"\0" not in content:
+        with suppress(pa.ArrowInvalid):  # much faster than decoding
+            offsets = pa.array([0, len(content)]).buffers()[1]
+            pa.LargeStringArray.from_buffers(1, offsets, pa.py_buffer(content)).validate(full=True)
+            return content.removeprefix(codecs.BOM_UTF8)
     try:
         text = content.decode(encoding)
     except UnicodeDecodeError as error:
@@ -36,7 +49,7 @@ def open_text(file: Path, encoding: str = ENCODING) -> io.TextIOWrapper:
         raise DataInvalid(str(file), f"is not a text file in the encoding {encoding}. {FIX}")
     if encoding != ENCODING and _is_other_utf8_text(content, text):
         raise DataInvalid(str(file), f"is UTF-8, and would be misread as {encoding}. Use the encoding {ENCODING}")
-    return io.TextIOWrapper(io.BytesIO(content), encoding, newline="")  # a StringIO would take four times the memory
+    return text.encode()
 
 
 def _is_other_utf8_text(content: bytes, text: str) -> bool:

@@ -55,7 +55,7 @@ class _Column:
     file: Path
     name: str
     values: Sequence[Any]
-    lines: Sequence[int]
+    find_line: Callable[[int], int]
 
     @property
     def unit_s(self) -> float | None:
@@ -64,7 +64,7 @@ class _Column:
 
     def reject(self, row: int, problem: str) -> TraceInvalid:
         value = "empty" if self.values[row] is None else repr(self.values[row])
-        return TraceInvalid(str(self.file), self.lines[row], f"{self.name} is {value}, {problem}")
+        return TraceInvalid(str(self.file), self.find_line(row), f"{self.name} is {value}, {problem}")
 
     def parse(self, convert: Callable[[Any], T | None], expected: str) -> list[T]:
         """Convert every value. `convert` returns None for one that is not as `expected`."""
@@ -97,7 +97,7 @@ def read_trace(file: Path, encoding: str = ENCODING) -> Sequence[Arrival]:
 
 def _read_columns(file: Path, encoding: str) -> dict[str, _Column]:
     try:
-        table, lines = read_delimited(file, (), encoding)
+        table, find_line = read_delimited(file, (), encoding)
     except DataInvalid as error:
         raise TraceInvalid(str(file), 0, error.problem) from error
     fields = {field.name.lower(): field for field in table.schema}
@@ -106,7 +106,7 @@ def _read_columns(file: Path, encoding: str) -> dict[str, _Column]:
         if (name := next((name for name in names if name in fields), None)) is not None:
             if key != "user" and (problem := get_problem(fields[name])):
                 raise TraceInvalid(str(file), 0, f"column {name}: {problem}")
-            columns[key] = _Column(file, name, table[fields[name].name].to_pylist(), lines)
+            columns[key] = _Column(file, name, table[fields[name].name].to_pylist(), find_line)
         elif key != "user":
             problem = (
                 f"the header ({', '.join(fields)}) has no column {key}. Name that column one of: {', '.join(names)}"

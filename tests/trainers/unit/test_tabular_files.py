@@ -26,6 +26,7 @@ PLAIN = 'text,score,label\n"Grüße, ""du""",1234.5,1\na;b,-0.25,0\nok,3.0,2\n'
 EUROPEAN = 'text;score;label\r\n"Grüße, ""du""";1.234,5;1\r\n"a;b";-0,25;0\r\nok;3;2\r\n'
 RECORDS = [dict(zip(EXPECTED, row, strict=True)) for row in zip(*EXPECTED.values(), strict=True)]
 LINES = "".join(json.dumps(record, ensure_ascii=False) + "\n" for record in RECORDS)
+CODES = {"x": ["0x1F", "0x2"], "y": ["2026-03-01", "2026-03-02"], "z": ["-nan", "a"]}
 FRAME = pd.DataFrame(EXPECTED, index=[7, 3, 5])
 
 SAME_TABLE: dict[str, str | bytes] = {
@@ -120,6 +121,14 @@ def test_output_of_the_csv_module_is_read_back(
         ("a.csv", "x,y\n1.200,TRUE\n", {"x": [1.2], "y": [True]}),
         ("a.csv", "0,1,y\n5,6,a\n", {"0": [5], "1": [6], "y": ["a"]}),
         ("a.csv", f"x,y\n{'a' * 3_000_000},{10**30}\n", {"x": ["a" * 3_000_000], "y": [str(10**30)]}),
+        ("a.csv", "x,y,z\n0x1F,2026-03-01,-nan\n0x2,2026-03-02,a\n", CODES),
+        ("a.csv", "x,y,z\n007,+1,1E2\nNone,-0,-inf\n", {"x": [7, None], "y": [1, 0], "z": [100.0, float("-inf")]}),
+        ("a.csv", 'x,y\n5" disk,say "hi"\n"a",  "b,c"\n', {"x": ['5" disk', "a"], "y": ['say "hi"', "b,c"]}),
+        ("a.csv", "x,y\n1,a,,\n\u00a0\n2,b\n3,c, \n", {"x": [1, 2, 3], "y": ["a", "b", "c"]}),
+        ("a.csv", "x,y\n\ufeffa,NA\nNA,NA\n", {"x": ["\ufeffa", "NA"], "y": ["NA", "NA"]}),
+        ("a.csv", "x,y\n" + '"abcd\0efgh",1\n' * 99, {"x": ["abcd\0efgh"] * 99, "y": [1] * 99}),
+        ("a.csv", "sep=§\nx§y\n1,5§a\n", {"x": [1.5], "y": ["a"]}),
+        ("a.csv", "x,y", {"x": [], "y": []}),
         ("a.jsonl", f'{{"x": "{"a" * 3_000_000}"}}\n' * 2, {"x": ["a" * 3_000_000] * 2}),
         ("a.jsonl", '{"x": "2026-03-01"}\n{"y": 1}', {"x": ["2026-03-01", None], "y": [None, 1]}),
         ("a.jsonl", '{"x": 1}\n' * 2000 + '{"x": 0.5, "y": 1}', {"x": [1] * 2000 + [0.5], "y": [None] * 2000 + [1]}),
@@ -136,6 +145,9 @@ def test_values_keep_their_meaning(tmp_path: Path, name: str, content: str, expe
         ("a.csv", "x,y\n1,2\n1,200,3\n4,5\n", "line 3"),
         ("a.csv", "x,y,z\n1,2,3\n1,2\n", "line 3"),
         ("a.csv", 'x,y\n1,a\n2,"b\n3,c\n', "line 3.*quote"),
+        ("a.csv", 'x,y\n1,a\n2,"b"c\n', "line 3.*quote"),
+        ("a.csv", "x,y\n1,a,\n2,b,c\n3,d,\n", "line 3"),
+        ("a.csv", 'x,y\n1,"a\nb"\n\n,\n2,c\n0x1F,d\n', "line 7.*0x1F"),
         ("a.csv", "x;y\n1;a\n1.200;b\n", "line 3.*'1.200'"),
         ("a.csv", 'x,y\n"1,200",a\n', "line 2.*'1,200'"),
         ("a.csv", "x,y\n1,a\n#DIV/0!,b\n3,c\n", "'x'.*line 3.*#DIV/0!"),
@@ -165,6 +177,39 @@ def test_a_bad_or_ambiguous_file_is_rejected(tmp_path: Path, name: str, content:
     with pytest.raises(DataInvalid, match=named) as raised:
         read_table(write(tmp_path / name, content))
     assert raised.value.file == str(tmp_path / name)
+
+
+def test_a_quoted_line_break_survives_the_end_of_a_block(tmp_path: Path) -> None:
+    for shift in range(3):  # one of these puts a CR at the end of a block
+        texts = ["a" * (1 + shift) + "\r\na" * 1_000] + ["a" + "\r\na" * 1_000] * 400
+        file = write(tmp_path / "a.csv", "x,y\n" + "".join(f'"{text}",12\n' for text in texts))
+        assert read_table(file)["x"].to_pylist() == texts
+
+
+@pytest.mark.parametrize(
+    ("usual", "last", "expected"),
+    [
+        ("7", "0.5", [7.0, 0.5]),
+        ("7", "0,5", [7.0, 0.5]),
+        ("7", " n/a ", [7, None]),
+        ("7", str(2**63), ["7", str(2**63)]),
+        ("1.200", "0,5", [1200.0, 0.5]),
+        ("1.200", "0.5", [1.2, 0.5]),
+        ("", "true", [None, True]),
+        ("true", "maybe", ["true", "maybe"]),
+        ("7", "0x1F", None),
+        ("0.5", "-nan", None),
+        ("0.5", "0,5", None),
+    ],
+)
+def test_the_last_row_of_a_long_file_decides_the_type(tmp_path: Path, usual: str, last: str, expected: Any) -> None:
+    file = write(tmp_path / "a.csv", "x;y\n" + f"{usual};{'a' * 200}\n" * 12_000 + f"{last};b\n")
+    if expected is None:
+        with pytest.raises(DataInvalid, match="line 12002"):
+            read_table(file)
+    else:
+        values = read_table(file)["x"].to_pylist()
+        assert repr([values[0], values[-1]]) == repr(expected)
 
 
 @pytest.mark.parametrize(
