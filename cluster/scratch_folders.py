@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import fcntl
 import os
 import secrets
@@ -9,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
+from socket import gethostname
 from tempfile import gettempdir
 
 from ripieno.cluster.runtime_environment import CONFINED_VARIABLE
@@ -26,6 +28,16 @@ def make_scratch_folder(parent: Path | None = None) -> Iterator[Path]:
     parent = parent or Path(gettempdir())
     reap_temporary(parent)
     yield from _hold_folder(parent, TEMPORARY_PREFIX)
+
+
+def join_scratch_folder(key: str) -> Path:
+    """Return the private folder of all processes on this host that know a secret. It goes when the last one exits."""
+    parent = Path(gettempdir())
+    reap_temporary(parent)
+    folder = parent / f"{TEMPORARY_PREFIX}{sha256(f'{gethostname()} {key}'.encode()).hexdigest()[:16]}"
+    atexit.register(reap_temporary, parent)
+    atexit.register(os.close, lock_folder(folder))
+    return folder
 
 
 @contextmanager

@@ -180,6 +180,27 @@ class RebatchOptions(Struct, frozen=True, kw_only=True):
     micro_batch_size: int | None = None
 
 
+class FrozenCacheOptions(Struct, frozen=True, kw_only=True):
+    """The cache of frozen blocks, and what the run will do with it.
+
+    Attributes:
+        is_forced: Use it wherever it is right, even if it should not pay.
+        batch_size: The samples of a training pass.
+        epochs: How often a host will train on each sample, at most.
+        samples: How many samples it will train on, at most.
+    """
+
+    is_forced: bool = False
+    budget_bytes: int = 4_000_000_000
+    batch_size: int = 64
+    epochs: float = 1.0
+    samples: float | None = None
+
+    def count_visits(self, samples: int) -> float:
+        """Return how often a host will train on each of this many samples."""
+        return min(self.epochs, self.samples / samples) if self.samples else self.epochs
+
+
 class SplitOptions(Struct, frozen=True, kw_only=True):
     """Options for making a run's splits from `Task.data`.
 
@@ -225,5 +246,6 @@ class ComputeOptions(Struct, frozen=True, kw_only=True):
     shards_weights: bool = False
     clients: int = 1
     rebatch: RebatchOptions | None = None
+    frozen_cache: FrozenCacheOptions | None = None
     splits: SplitOptions = SplitOptions()
     task_args: dict[str, Any] = {}

@@ -29,6 +29,7 @@ from ripieno.orchestrator.spec.federate_section import Federate
 from ripieno.orchestrator.spec.federated_search import count_first_population, expand_federated_search
 from ripieno.orchestrator.spec.federated_server_section import Serve
 from ripieno.orchestrator.spec.flower_section import WORKER_TASK, Flower
+from ripieno.orchestrator.spec.frozen_cache_plan import plan_frozen_cache
 from ripieno.orchestrator.spec.held_out_section import HeldOut
 from ripieno.orchestrator.spec.memory_overrides import MemoryOverrides
 from ripieno.orchestrator.spec.merge_section import Merge
@@ -269,6 +270,14 @@ class Spec(OneVerb):
         description="recompute activations in the backward pass to save memory. Write true to recompute the model's "
         "repeated blocks, or give patterns of submodule names such as `encoder.layers.*`",
     )
+    cache_frozen: bool | Literal["auto"] = Field(
+        default="auto",
+        description="compute a model's leading frozen blocks once for each sample, where tests show that this changes "
+        "only rounding. `auto` does so if it should save time, and true even if not",
+    )
+    cache_frozen_gb: float = Field(
+        default=4.0, gt=0, le=1e6, description="size of each host's cache of frozen blocks, a file in TMPDIR"
+    )
     profile: Annotated[Profile | None, BeforeValidator(read_switch)] = Field(
         default=None,
         description="save a torch.profiler trace of a few training steps with the run. Write true, or a mapping that "
@@ -342,6 +351,7 @@ class Spec(OneVerb):
         if self.train and self.train.rebatch:
             sizes = self.train.model_dump(include={"batch_size", "micro_batch_size"})
             options["rebatch"] = {**sizes, "model": self.train.build_arguments}
+        options["frozen_cache"] = plan_frozen_cache(self)
         options |= {"hooks": self._encode_hooks(), "splits": self.splits, "task_args": self.example_task_args}
         return msgspec.convert(options, ComputeOptions)
 

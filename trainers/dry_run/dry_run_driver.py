@@ -19,6 +19,7 @@ from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.distributed.rank_control_flow_check import Lockstep
 from ripieno.trainers.dry_run import model_and_data_checks
 from ripieno.trainers.dry_run.errors import USER_ERRORS, CheckFailed, TooFewSamples, report_user_errors
+from ripieno.trainers.dry_run.frozen_cache_report import report_frozen_cache
 from ripieno.trainers.dry_run.hook_checks import check_hooks
 from ripieno.trainers.dry_run.input_and_report_types import DryRunPlan, Finding, FindingTopic, Metrics
 from ripieno.trainers.dry_run.model_and_data_checks import DRY_RUN_SAMPLES, pick_spaced_indices
@@ -146,6 +147,8 @@ class _DryRun:
                 require_lockstep(self.context, pair, self.plan.trainer)
         if self.plan.trained_splits and not self.findings:
             self.context.task._warn_of_differences(pair.used.module.train() if pair.new is None else pair.new)
+        if self.plan.reports_cache and Split.TRAIN in self.gradient_samples and not self.findings:
+            report_frozen_cache(self.context, self.plan, pair)
         for split, indices in checked if self.is_large and not self.findings else ():
             with self._record_errors(FindingTopic.TASK):
                 return UsedLosses(self.context, pair, split, indices)

@@ -31,6 +31,7 @@ class DryRunPlan:
         balances: True if the run uses `Task.sample_costs`.
         chosen_by: Metrics used for model selection.
         registers: True if the run's model is registered in MLflow.
+        reports_cache: True to log what the cache of frozen blocks will do.
         trainer: Settings for multi-process training; None for one process.
     """
 
@@ -51,6 +52,7 @@ class DryRunPlan:
     trainer: Mapping[str, Any] | None = None
     balances: bool = False
     registers: bool = False
+    reports_cache: bool = False
 
 
 class FindingTopic(StrEnum):

@@ -137,11 +137,17 @@ def copy_value(tensor: Tensor) -> Tensor:
 def list_uncopied(module: nn.Module, frozen: Mapping[str, Tensor]) -> set[str]:
     """Return the names of the frozen parameters that need no copy. There are none unless they are a base.
 
-    A layer with its own `train` may merge weights in it, as those of loralib do, so its parameters keep their copies.
+    Those of `list_self_modifying` keep their copies.
     """
-    changing = {id(p) for layer in module.modules() if _has_own_train(layer) for p in layer.parameters()}
-    plain = {name: tensor for name, tensor in frozen.items() if id(tensor) not in changing}
+    changing = list_self_modifying(module)
+    plain = {name: tensor for name, tensor in frozen.items() if name not in changing}
     return set(plain) if sum(tensor.nbytes for tensor in plain.values()) >= BASE_BYTES else set()
+
+
+def list_self_modifying(module: nn.Module) -> set[str]:
+    """Return the parameters of layers with their own `train`, which may merge weights in it, as those of loralib do."""
+    changing = {id(p) for layer in module.modules() if _has_own_train(layer) for p in layer.parameters()}
+    return {name for name, p in module.named_parameters(remove_duplicate=False) if id(p) in changing}
 
 
 def _has_own_train(layer: nn.Module) -> bool:

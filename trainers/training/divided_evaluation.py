@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cached_property
 from math import fsum, nan
 from typing import Any
 
@@ -49,7 +50,9 @@ class BatchEvaluation:
         """Yield each pass's size and metrics. They accumulate as those of whole batches do."""
         context = self._context
         if not (chosen := self.compare(indices)):
-            yield from ((size, self._compute(size, batch)) for size, batch in context.batches(self._split, indices))
+            yield from (
+                (size, self._cached_compute(size, batch)) for size, batch in context.batches(self._split, indices)
+            )
             return
         batches = context.batches(self._split, indices)
         for whole in indices.split(context.evaluation_batch):
@@ -57,6 +60,13 @@ class BatchEvaluation:
             for name, means in chosen.items():
                 _share_mean(name, passes, PassWeights(self._describe_work(), name, means))
             yield from ((size, metrics) for size, metrics, _ in passes)
+
+    @cached_property
+    def _cached_compute(self) -> Callable[[int, Any], Any]:
+        """`compute` without the frozen blocks, if their output can be reused."""
+        context = self._context
+        split, _ = context.locate(self._split, torch.arange(0))
+        return context.frozen_cache.wrap_evaluation(context, self._module, split, self._method, self._compute)
 
     def _run_pass(self, size: int, batch: Any) -> tuple[int, dict[str, Any], Mapping[MeanId, Any]]:
         with watch_denominators() as watch:

@@ -154,7 +154,7 @@ def compare_means(
         batch = deepcopy(batch)
         with (
             torch.set_grad_enabled(bool(parameters)),  # a loss may take gradients itself
-            _restore_attributes([*model.modules(), *owners]),
+            restore_attributes([*model.modules(), *owners]),
             _ComparisonWatch(disturbed, fixes_noise=fixes_noise) as watch,
         ):
             means = compute(batch)
@@ -168,7 +168,7 @@ def compare_means(
 
     with ExitStack() as stack:
         stack.enter_context(_fork_rngs(model))
-        stack.enter_context(_restore_attributes(list(model.modules())))
+        stack.enter_context(restore_attributes(list(model.modules())))
         stack.enter_context(torch.compiler.set_stance("force_eager"))
         for module in model.modules():
             _remove_dropout(module)
@@ -207,7 +207,7 @@ def compare_means(
 def try_pass(model: nn.Module, compute: Callable[[], Means], *, has_gradients: bool, owners: Sequence[object]) -> None:
     """Run a pass with its dropout and compilation, to see whether it fits. The arguments are as for `compare_means`."""
     parameters = [parameter for parameter in model.parameters() if parameter.requires_grad and has_gradients]
-    with _fork_rngs(model), _restore_attributes([*model.modules(), *owners]):
+    with _fork_rngs(model), restore_attributes([*model.modules(), *owners]):
         with torch.set_grad_enabled(bool(parameters)):
             means = compute()
         for value, _ in means.values():
@@ -296,7 +296,7 @@ def _fork_rngs(model: nn.Module) -> AbstractContextManager[None]:
 
 
 @contextmanager
-def _restore_attributes(owners: Sequence[object]) -> Iterator[None]:
+def restore_attributes(owners: Sequence[object]) -> Iterator[None]:
     """Undo changes to the objects' attributes, to the lists and dicts in them, and to their buffers."""
     with ExitStack() as undo:
         for owner in owners:

@@ -65,7 +65,7 @@ def find_target_inverse(context: Context, module: nn.Module | None, split: Split
         return []
 
     def load() -> Any:  # the task may change a batch in place
-        return load_batch(data, rows, context.device, context._get_collate(split))
+        return load_batch(data, rows, context.device, context.get_collate(split))
 
     targets = outputs = None
     with suppress(Exception):  # the model may need a GPU, or a call that only its task knows

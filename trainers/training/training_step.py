@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
+from functools import cached_property, partial
 from math import inf, isfinite
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -234,8 +234,17 @@ class TrainingStep:
             keeps_weights=self.options.micro_batch_size is not None,
         )
 
+    @cached_property
+    def _cached_forward(self) -> Callable[[Tensor], tuple[Tensor, Scalar]] | None:
+        """`_forward` without the frozen blocks, if their output can be reused."""
+        if type(self)._forward is not TrainingStep._forward:
+            return None
+        context, change, load = self.context, self.change_batch, self._load_batch
+        run = context.frozen_cache.wrap_loss(context, self.model.module, self._split, self.precision)
+        return None if run is None else lambda indices: run(change(load(indices)), indices)
+
     def _run_passes(self, indices: Tensor, parts: Sequence[Tensor], weights: PassWeights | None) -> BatchResult:
-        shares = self._make_shares(indices, len(parts))
+        shares, forward = self._make_shares(indices, len(parts)), self._cached_forward or self._forward
         for number, part in enumerate(parts):
             if self.interruptible and self.is_interrupted():
                 self.zero_grad()
@@ -243,9 +252,9 @@ class TrainingStep:
             size = part.numel()
             part = part if size else indices[:1]  # a rank without samples keeps in step
             if weights is None:
-                (loss, weight), reported = self._forward(part), None
+                (loss, weight), reported = forward(part), None
             else:
-                loss, weight, reported = weights.run_loss(partial(self._forward, part))
+                loss, weight, reported = weights.run_loss(partial(forward, part))
             if (share := shares.add(loss, weight, size, reported)) is None:
                 continue
             if self.before_last is not None and number == len(parts) - 1:

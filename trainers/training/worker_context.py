@@ -60,6 +60,7 @@ from ripieno.trainers.training.epoch_batches import (
     make_permutation,
     split_into_micro_batches,
 )
+from ripieno.trainers.training.frozen_cache.cached_passes import FrozenCache
 from ripieno.trainers.training.rebatch_choice import choose_cutter
 from ripieno.trainers.training.recent_tasks import RecentTasks
 from ripieno.trainers.training.step_profiler import StepProfiler
@@ -73,7 +74,8 @@ EVALUATION_BATCH = 250
 """Default evaluation batch size."""
 
 _SHARED_BY_TASKS = frozenset({
-    "loaded", "division", "_models", "_first_weights", "_discarded", "_outlines", "_steppers", "_steps", "_tasks",
+    "loaded", "division", "frozen_cache",
+    "_models", "_first_weights", "_discarded", "_outlines", "_steppers", "_steps", "_tasks",
 })  # fmt: skip
 """The state of a `Context` that all Task arguments share, so a process has one model. All other state is their own."""
 
@@ -151,6 +153,7 @@ class Context:
         unmasked_update: A site's update and metrics in the present round of secure aggregation.
         loaded: The totals of all calls of `batch`.
         division: Divides the batches that do not fit in memory.
+        frozen_cache: Replaces leading frozen blocks by their stored outputs.
     """
 
     task: Task
@@ -171,6 +174,7 @@ class Context:
     class_range: SingleItemCache[tuple[int, int]] = field(default_factory=SingleItemCache)  # of the training labels
     loaded: LoadedBatches = field(default_factory=LoadedBatches)
     division: BatchDivision = field(default_factory=BatchDivision)
+    frozen_cache: FrozenCache = field(default_factory=FrozenCache)
     _run_seed: int | None = None  # set if `seed` differs from the run's seed
     _models: SingleItemCache[FlatModel] = field(default_factory=SingleItemCache)
     _first_weights: WeakKeyDictionary[FlatModel, Tensors] = field(default_factory=WeakKeyDictionary)
@@ -382,7 +386,7 @@ class Context:
         if split not in self._fingerprints:
             found = None
             with suppress(Exception):  # from the user's code, which will raise it again during the real work
-                read = partial(load_batch, self.dataset(split), collate=self._get_collate(split))
+                read = partial(load_batch, self.dataset(split), collate=self.get_collate(split))
                 found = fingerprint_dataset(
                     read, self.samples(split), self.run_seed, count_random_access(self.dataset(split))
                 )
@@ -530,13 +534,13 @@ class Context:
 
     def _load_batch(self, split: Split, indices: Tensor, seed: int | None) -> Any:
         if seed is None:
-            return load_batch(self.dataset(split), indices, self.device, self._get_collate(split))
+            return load_batch(self.dataset(split), indices, self.device, self.get_collate(split))
         return move_batch(self._get_loader(split).load(indices, seed), self.device)
 
     def _get_loader(self, split: Split) -> BatchLoader:
         data = self.dataset(split)
         if (key := (split, id(data))) not in self._loaders:
-            self._loaders[key] = BatchLoader(data, self._get_collate(split), self.device, self.task._compute.loader)
+            self._loaders[key] = BatchLoader(data, self.get_collate(split), self.device, self.task._compute.loader)
         return self._loaders[key]
 
     @property
@@ -545,7 +549,7 @@ class Context:
         collate = self.task.collate
         return default_collate if getattr(collate, "__func__", None) is Task.collate else collate
 
-    def _get_collate(self, split: Split) -> Collate:
+    def get_collate(self, split: Split) -> Collate:
         return default_collate if self.collate is default_collate else self.task._bind_split(split).collate
 
     def locate(self, split: Split, indices: Tensor) -> tuple[Split, Tensor]:
@@ -555,7 +559,7 @@ class Context:
     def load_samples(self, split: Split, indices: Tensor) -> tuple[list[Any], Collate]:
         """Return these samples, and the function that makes a batch on the device of any of them."""
         split, indices = self.locate(split, indices)
-        collate = self._get_collate(split)
+        collate = self.get_collate(split)
         return load_samples(self.dataset(split), indices), lambda samples: move_batch(collate(samples), self.device)
 
     def count_evaluation_passes(self, samples: int) -> int:

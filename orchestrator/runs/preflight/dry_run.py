@@ -106,7 +106,7 @@ def _check_handover(spec: Spec, number: int, located: _Stage, contexts: Mapping[
 def _dry_run_stage(stage: _Stage, planned: StageDryRun, context: Context) -> Iterator[Violation]:
     start_s = monotonic()
     plan = replace(planned.plan, chosen_by=frozenset(chosen.metric for _, chosen in planned.metrics))
-    plan = replace(plan, registers=bool(stage.spec.section.registered_as))
+    plan = replace(plan, registers=bool(stage.spec.section.registered_as), reports_cache=True)
     findings, metrics = run_dry_run(context, plan, stage.spec.deterministic)
     yield from (
         _convert_finding(stage, planned, finding)

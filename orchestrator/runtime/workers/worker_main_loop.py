@@ -8,13 +8,14 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import Self, TypeAlias
 
 import msgspec
 
+from ripieno.cluster.scratch_folders import join_scratch_folder
 from ripieno.cluster.shared_memory import SharedMemoryFull
 from ripieno.cluster.shared_memory_cleanup import reap
 from ripieno.cluster.worker_connections import SessionCredentials, WorkerSession
@@ -270,6 +271,9 @@ def prepare(
             raise
         failure = classify_error(error)
         return lambda session: _make_failing_executor(failure, session)
+
+    if secret:
+        context.frozen_cache.store.make_folder = cache(partial(join_scratch_folder, secret))
 
     def make(session: WorkerSession) -> Execute:
         slowdown = Slowdown(slow_factor, session.interrupted)

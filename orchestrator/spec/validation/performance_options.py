@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
+from ripieno.orchestrator.spec.frozen_cache_plan import find_cache_conflict
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 
@@ -24,6 +25,8 @@ def validate_compute(spec: Spec) -> Iterator[Violation]:
         yield reject(
             ("compile", "mode"), f"applies only to the backend inductor, not to {options.backend}. Remove compile.mode."
         )
+    if spec.cache_frozen is True and (conflict := find_cache_conflict(spec) if spec.task else (spec.verb,)):
+        yield from _reject_all({("cache_frozen",): True}, f"cannot be combined with {format_keys(conflict)}", conflict)
     if not spec.task:
         yield from _reject_all(
             {**used, ("tf32",): spec.tf32 is not None, ("task_args",): spec.task_args},

@@ -1,0 +1,265 @@
+"""Training and evaluation passes that take the output of their frozen blocks from the store.
+
+A stored value depends on its key alone. So no bit of a result depends on which worker stored what, or on whether the
+store is full, and a resume or a replay with an empty store is exact.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from copy import deepcopy
+from functools import cache, partial
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor, nn
+from torch.utils._python_dispatch import _disable_current_modes
+
+from ripieno.trainers.determinism import machine
+from ripieno.trainers.errors import ModelUnsupported
+from ripieno.trainers.mixed_precision import autocast
+from ripieno.trainers.model_execution_options import Precision
+from ripieno.trainers.models.frozen_parameters import list_self_modifying
+from ripieno.trainers.models.supernet_module import Supernet
+from ripieno.trainers.rng_seeding import restore_rngs, save_rngs
+from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.losses import start_loss
+from ripieno.trainers.tensors.checksums import sum_bits
+from ripieno.trainers.tensors.device_transfer import Scalar
+from ripieno.trainers.training.batch_division import is_out_of_memory
+from ripieno.trainers.training.frozen_cache.admission import Admitted, SizedCompute, admit
+from ripieno.trainers.training.frozen_cache.audit import BATCH_DEPENDENT, Audit, Differs, Inconclusive, require_close
+from ripieno.trainers.training.frozen_cache.block_calls import Trace, list_held
+from ripieno.trainers.training.frozen_cache.operator_traces import Unshared, hash_tensor
+from ripieno.trainers.training.frozen_cache.output_store import OutputStore
+
+if TYPE_CHECKING:
+    from ripieno.trainers.training.worker_context import Context
+
+MIN_FROZEN_PARAMETERS = 1 << 17
+"""By default, a model with fewer is not even tested."""
+
+AUDIT_EVERY = 100
+AUDIT_SLACK = 10.0
+"""An audit ends a run, so it allows more rounding than the tests before it."""
+
+MAX_TRACES = 256
+
+
+class FrozenCache:
+    """A process's decisions on its models' frozen blocks, and its store."""
+
+    def __init__(self) -> None:
+        self.store = OutputStore()
+        self.traces: dict[Hashable, Trace] = {}  # the latest for each shape of inputs, of any model
+        self._decisions: WeakKeyDictionary[nn.Module, dict[Hashable, Reuse | str]] = WeakKeyDictionary()
+        self._digests: WeakKeyDictionary[torch.UntypedStorage, dict[Hashable, bytes]] = WeakKeyDictionary()
+
+    def wrap_loss(
+        self, context: Context, model: nn.Module, split: Split, precision: Precision
+    ) -> Callable[[Any, Tensor], Any] | None:
+        """Return `start_loss` for a batch and its indices, without the frozen blocks. None if there is no such pass."""
+        reuse = self.decide_training(context, model, split, precision)
+        if isinstance(reuse, str):
+            return None
+        rows = reuse.admitted.rows
+        costs = context.sample_costs() if rows and rows.padded and rows.mask is None else None
+
+        def run(batch: Any, indices: Tensor) -> Any:
+            compute, own = partial(_start_loss, context, model, precision, len(indices)), None
+            if costs is not None:
+                own = costs[indices]
+            return reuse.run(Audit(context, model, reuse.admitted.blocks, compute, batch, own), len(indices))
+
+        return run
+
+    def wrap_evaluation(
+        self, context: Context, model: nn.Module, split: Split, method: str, compute: SizedCompute
+    ) -> SizedCompute:
+        """Return `compute`, which calls this method of the task, without the frozen blocks if they pass the tests."""
+        reuse = "" if split is Split.TEST else self.decide(context, model, split, method, compute, by_row=False)
+        if isinstance(reuse, str):
+            return compute
+        blocks = reuse.admitted.blocks
+        return lambda size, batch: reuse.run(Audit(context, model, blocks, partial(compute, size), batch, None), size)
+
+    @staticmethod
+    def may_apply(context: Context, model: nn.Module) -> bool:
+        """Return whether the model's blocks are worth the tests."""
+        options = context.task._compute.frozen_cache
+        if options is None or context.ranks or isinstance(model, Supernet):
+            return False
+        frozen = sum(parameter.numel() for parameter in model.parameters() if not parameter.requires_grad)
+        return frozen >= (1 if options.is_forced else MIN_FROZEN_PARAMETERS)
+
+    def decide_training(self, context: Context, model: nn.Module, split: Split, precision: Precision) -> Reuse | str:
+        if context.task._compute.compile:
+            return "the loss is compiled"
+        compute = partial(_start_loss, context, model, precision)
+        return self.decide(context, model, split, precision, compute, by_row=True)
+
+    def decide(
+        self, context: Context, model: nn.Module, split: Split, purpose: str, compute: SizedCompute, *, by_row: bool
+    ) -> Reuse | str:
+        """Return the reuse of a model's blocks, or why there is none. "" means that there is nothing to consider.
+
+        Args:
+            purpose: Tells the functions `compute` of one model apart.
+        """
+        if context.task._compute.frozen_cache is None:
+            return ""
+        decisions, key = self._decisions.setdefault(model, {}), (split, purpose, model.training)
+        if key not in decisions:
+            if not self.may_apply(context, model):
+                return decisions.setdefault(key, "")
+            try:
+                decisions[key] = Reuse(admit(context, model, split, compute, by_row=by_row), model)
+            except Inconclusive as error:
+                return str(error)
+            except Unshared as error:
+                decisions[key] = str(error)
+            except Exception as error:  # from the user's code; a plain pass raises it again if it is a real fault
+                decisions[key] = f"a test on a few samples raised {type(error).__name__}: {error}"
+        return decisions[key]
+
+    def hash_weight(self, tensor: Tensor, *, may_change: bool) -> bytes:
+        """Return a hash of a buffer or a frozen parameter. A parameter is hashed again only after a change.
+
+        Args:
+            may_change: The parameter may have been written through `.data`, which leaves no mark.
+        """
+        if not isinstance(tensor, nn.Parameter):
+            return hash_tensor(tensor)
+        checksum = int(sum_bits([tensor])) if may_change else 0
+        key = tensor.storage_offset(), tensor.shape, tensor.stride(), tensor.dtype, tensor._version, checksum
+        if key not in (digests := self._digests.setdefault(tensor.untyped_storage(), {})):
+            digests[key] = hash_tensor(tensor)
+        return digests[key]
+
+
+class Reuse:
+    """The passes of one model with admitted blocks. It does not hold the model, which must be free to go."""
+
+    def __init__(self, admitted: Admitted, model: nn.Module) -> None:
+        self.admitted, self._changing = admitted, list_self_modifying(model)
+        self._traces: dict[Hashable, tuple[bytes, tuple[str, ...]]] = {}  # those that this model is known to follow
+        self._passes, self._audited_size, self._is_refused = 0, admitted.samples, False
+
+    def run(self, audit: Audit, samples: int) -> Any:
+        """Return the result of the audit's pass. One that leaves the tested path is undone, and repeated plainly."""
+        context, model, compute, batch = audit.context, audit.model, audit.compute, audit.batch
+        self._passes += 1
+        is_due = samples > self._audited_size or not self._passes % AUDIT_EVERY
+        if self._is_refused or (self.admitted.rows and is_due and not self._passes_audit(audit, samples)):
+            return compute(batch)
+        generators, buffers = save_rngs(context.device), [(buffer, buffer.clone()) for buffer in model.buffers()]
+        with (
+            _suppress_deviation(),
+            audit.blocks.intercept(
+                model, lambda inputs: audit.blocks.run_with(model, inputs, self._fetch(audit, inputs))
+            ),
+        ):
+            return compute(deepcopy(batch))
+        restore_rngs(generators, context.device)
+        for buffer, before in buffers:
+            buffer.data.copy_(before)
+        return compute(batch)
+
+    def _passes_audit(self, audit: Audit, samples: int) -> bool:
+        """Compare the stored outputs, and the result, with a plain pass's.
+
+        Raises:
+            ModelUnsupported: They differ, and such batches have been trained on.
+        """
+        rows = self.admitted.rows
+        assert rows is not None
+
+        def compare(inputs: list[Tensor], plain: list[Tensor]) -> None:
+            stored = self._fetch(audit, inputs)
+            for row, length in enumerate(rows.find_lengths(inputs, audit.costs)):
+                pair = (rows.select_outputs(outputs, row, length) for outputs in (stored, plain))
+                require_close(next(pair), next(pair), AUDIT_SLACK * audit.tolerance, BATCH_DEPENDENT)
+
+        with _suppress_deviation():
+            try:
+                audit.run_plainly(compare)
+                audit.require_same_result(rows, AUDIT_SLACK * audit.tolerance)
+            except Differs as error:
+                self._is_refused, why = True, str(error)
+            else:
+                self._audited_size = max(self._audited_size, samples)
+                return True
+        if self._is_refused and samples <= self._audited_size:
+            raise ModelUnsupported(
+                f"its frozen blocks ({audit.blocks}) passed the tests for their cache, but an audit now shows that "
+                f"{why}. Start a new run with cache_frozen: false"
+            )
+        return False
+
+    @_disable_current_modes()  # another watch of the pass could change the rounding
+    def _fetch(self, audit: Audit, inputs: list[Tensor]) -> list[Tensor]:
+        """Return the blocks' outputs for a batch. Raises Unshared."""
+        context, held, rows = audit.context, list_held(audit.model), self.admitted.rows
+        assert context.task._compute.frozen_cache is not None
+        context.frozen_cache.store.open(context.task._compute.frozen_cache.budget_bytes)
+        audit.blocks.rehearse(audit.model, held, self.admitted.example, self.admitted.trace)
+        settings = machine(context.device), torch.backends.cuda.matmul.fp32_precision, context.task._compute.tf32
+
+        @cache
+        def hash_weights(names: tuple[str, ...]) -> bytes:
+            hash_weight = context.frozen_cache.hash_weight
+            digests = [hash_weight(held[name], may_change=name in self._changing) for name in names]
+            return sha256(b"".join([repr(settings).encode(), *digests])).digest()
+
+        if rows is None:
+            return self._fetch_one(audit, inputs, held, hash_weights)
+        lengths = rows.find_lengths(inputs, audit.costs)
+        alone = (rows.select_row(inputs, row, length) for row, length in enumerate(lengths))
+        return rows.join_rows(inputs, [self._fetch_one(audit, each, held, hash_weights) for each in alone], lengths)
+
+    def _fetch_one(
+        self,
+        audit: Audit,
+        inputs: list[Tensor],
+        held: Mapping[str, Tensor],
+        hash_weights: Callable[[tuple[str, ...]], bytes],
+    ) -> list[Tensor]:
+        """Return the stored outputs for these inputs, or compute and store them."""
+        shared = audit.context.frozen_cache
+        shapes, values = tuple((each.shape, each.dtype) for each in inputs), b"".join(map(hash_tensor, inputs))
+
+        def make_key(digest: bytes, names: tuple[str, ...]) -> bytes:
+            return sha256(digest + hash_weights(names) + values).digest()
+
+        if shapes not in self._traces and (trace := shared.traces.get(shapes)):
+            with suppress(Unshared):  # it is another model's
+                audit.blocks.rehearse(audit.model, held, inputs, trace)
+                self._traces[shapes] = trace.digest, trace.held
+        if shapes in self._traces and (stored := shared.store.read(make_key(*self._traces[shapes]))) is not None:
+            return [tensor.to(audit.context.device) for tensor in stored]
+        outputs, trace = audit.blocks.record(audit.model, inputs)
+        self._traces[shapes], shared.traces[shapes] = (trace.digest, trace.held), trace
+        if len(shared.traces) > MAX_TRACES:
+            del shared.traces[next(iter(shared.traces))]
+        shared.store.write(make_key(trace.digest, trace.held), outputs)
+        return outputs
+
+
+def _start_loss(context: Context, model: nn.Module, precision: Precision, size: int, batch: Any) -> tuple[Any, Scalar]:
+    with autocast(precision, context.device):
+        return start_loss(context.task, model, batch, size)
+
+
+@contextmanager
+def _suppress_deviation() -> Iterator[None]:
+    """End a pass that cannot use the store, such as with a sample too short for a kernel. A real fault comes again."""
+    try:
+        yield
+    except Unshared:
+        pass
+    except Exception as error:
+        if is_out_of_memory(error):
+            raise
