@@ -42,6 +42,8 @@ def list_for(tmp_path, monkeypatch):
             {"transformers"},
         ),
         ({"task.py": f"import torch\ntorch.backends.cudnn.benchmark = True\n{IMPORT}"}, {"transformers"}),
+        ({"task.py": f"import nets\n{TASK.format('nets.big()')}", "nets.py": f"def big(): {IMPORT}"}, {"transformers"}),
+        ({"task.py": f"import nets\n{TASK.format('nets.small()')}", "nets.py": f"def big(): {IMPORT}"}, set()),
         ({"task.py": "import torch"}, set()),
         ({"task.py": f"class Other:\n    {IMPORT}{TASK.format('pass')}"}, set()),
     ],

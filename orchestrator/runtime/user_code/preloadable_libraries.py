@@ -52,7 +52,7 @@ def list_preloadable(task: str) -> list[str]:
     """Return the library modules that may be imported before the task `module:Class`. Executes none of its code."""
     try:
         module_name, _, class_name = task.partition(":")
-        needed = _follow_imports(module_name, partial(_select_needed, class_name))
+        needed = _follow_imports(module_name, partial(_select_needed, {class_name}))
         modules = [module for name, modules in PRELOADED.items() if name in needed for module in modules]
         if not modules or _has_shadowing_module() or not all(_is_installed(m.partition(".")[0]) for m in modules):
             return []
@@ -62,14 +62,16 @@ def list_preloadable(task: str) -> list[str]:
     return [*dict.fromkeys(modules)]
 
 
-def _select_needed(class_name: str, tree: ast.Module) -> list[ast.AST]:
-    """Return a module's unconditional imports, the task's class, and the definitions that this class refers to."""
+def _select_needed(names: set[str], tree: ast.Module) -> list[ast.AST]:
+    """Return a module's unconditional imports and its definitions in `names`, and add the names that those use."""
     others = {node.name: node for node in tree.body if isinstance(node, ast.ClassDef | ast.FunctionDef)}
-    reached = [others.pop(class_name)] if class_name in others else []
-    for definition in reached:
-        names = {node.id for node in ast.walk(definition) if isinstance(node, ast.Name)}
-        reached += map(others.pop, names & others.keys())
-    return [*reached, *(node for node in tree.body if isinstance(node, ast.Import | ast.ImportFrom))]
+    needed: list[ast.AST] = [node for node in tree.body if isinstance(node, ast.Import | ast.ImportFrom)]
+    while reached := [others.pop(name) for name in names & others.keys()]:
+        needed += reached
+        for node in (node for definition in reached for node in ast.walk(definition)):
+            if isinstance(node, ast.Name | ast.Attribute):
+                names.add(node.id if isinstance(node, ast.Name) else node.attr)
+    return needed
 
 
 def _follow_imports(first: str, select: Callable[[ast.Module], list[ast.AST]]) -> set[str]:

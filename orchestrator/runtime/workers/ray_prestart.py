@@ -35,6 +35,7 @@ WORKER_MODULES = (
 )
 """Modules that every worker imports."""
 
+CHECK_MODULE = "ripieno.orchestrator.runs.preflight.user_code_checks"
 SEARCH_WORKER_MODULE = "ripieno.orchestrator.search.trials.search_trial_worker"
 TUNE_MODULES = (
     SEARCH_WORKER_MODULE,
@@ -82,7 +83,9 @@ class Prestart:
         shared = get_controller_fork_server()
         if self._thread is None and not spec.of_files:
             inherited = ForkServer.get_inherited()
-            libraries = () if shared or self.is_resuming else _list_task_libraries(spec)
+            libraries: Sequence[str] = () if shared or self.is_resuming else _list_task_libraries(spec)
+            if inherited is None and self.address is None and not self.is_resuming:  # for the dry run and the writer
+                libraries = (CHECK_MODULE, *libraries)
             self.fork_server = server = shared or select_fork_server(inherited, spec, get_hash_seed(), libraries)
             held = None if server == inherited else _fork_from_command(server, spec.threads)
             self._thread = Thread(target=self._hold, args=(spec, server, held), name="prestart", daemon=True)
