@@ -263,6 +263,17 @@ class OrderInvalid(TrainersError):
         return f"Task.order returned {self.problem}"
 
 
+class RebatchRefused(TrainersError):
+    """The spec's `key` asks for micro-batches by length, which cannot be formed."""
+
+    def __init__(self, key: str, cause: str) -> None:
+        super().__init__(key, cause)
+        self.key, self.cause = key, cause
+
+    def __str__(self) -> str:
+        return f"{self.key} is true, but samples cannot be grouped by length, because {self.cause}. Remove {self.key}"
+
+
 class CostsInvalid(TrainersError):
     """`Task.sample_costs` returned invalid costs."""
 

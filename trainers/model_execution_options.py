@@ -173,10 +173,17 @@ class HookOptions(Struct, frozen=True, kw_only=True):
 
 
 class RebatchOptions(Struct, frozen=True, kw_only=True):
-    """The model's arguments and the plain batches of a run with `train.rebatch`."""
+    """Options for forming a training step's micro-batches by length.
 
-    model: dict[str, Any]
-    batch_size: int
+    Attributes:
+        required_by: The spec's key that is true. Without one, batches are cut only where that is faster.
+        model: In `train`, the model's arguments. Other verbs decide for each model that they train.
+        batch_size, micro_batch_size: In `train`, those of the plain batches.
+    """
+
+    required_by: str = ""
+    model: dict[str, Any] | None = None
+    batch_size: int = 1
     micro_batch_size: int | None = None
 
 
@@ -229,7 +236,7 @@ class ComputeOptions(Struct, frozen=True, kw_only=True):
         predicts: The run is a prediction, which passes its model on unchanged.
         shards_weights: The run trains with FSDP or ZeRO-3, so the model may not fit in one process.
         clients: The number of federated clients, which a Flower app needs to build its model.
-        rebatch: If set, micro-batches are formed by `Task.sample_costs`.
+        rebatch: If set, training's micro-batches are formed by `Task.sample_costs`.
         task_args: The arguments of the task's `__init__`.
     """
 

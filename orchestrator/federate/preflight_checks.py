@@ -271,6 +271,8 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
         optimizers={name: optimizer.settings for name, (optimizer, _) in stepping.items()},
         together=federate.group_size > 1,
         federated=True,
+        balances=bool(federate.local.rebatch),
+        rebatch="federate.local.rebatch" if federate.local.rebatch else "",
     )
     metrics = ((("federate", "keep_best"), federate.keep_best),) if federate.keep_best else ()
     return StageDryRun(

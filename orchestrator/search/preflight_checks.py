@@ -123,6 +123,8 @@ def plan_dry_run(spec: Spec) -> StageDryRun | None:
         offloaded=0 if search.trainer is None else search.trainer.offloaded_copies,
         trainer=get_distributed_trainer(spec),
         optimizers={"optimizer": search.optimizer.settings},
+        balances=bool(search.rebatch),
+        rebatch="search.rebatch" if search.rebatch else "",
     )
     space, faults = read_space(search.space)
     categories = discretize(space, 2) if not (faults or _has_misplaced_parameter(spec, space)) else ()

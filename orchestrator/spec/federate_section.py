@@ -195,6 +195,12 @@ class Local(TrainSection):  # type: ignore[misc]
         le=1_000_000_000,
         description="local optimizer steps per round, the same for every client. Default: federate.local.epochs",
     )
+    rebatch: bool | None = Field(
+        default=None,
+        description="whether each batch's samples are grouped into micro-batches of similar `Task.sample_costs`, which "
+        "removes padding. With true, a task whose loss depends on the grouping is refused. Default: where it leaves "
+        "the gradient unchanged and the model is large enough to gain",
+    )
     optimizer: Optimizer = Field(
         default=Optimizer.model_validate({"name": "sgd", "lr": 0.05, "momentum": 0.9}),
         description="optimizer that each client trains with, and its options. The optimizer's state is reset in "

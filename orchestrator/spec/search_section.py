@@ -246,6 +246,12 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
         description="number of samples, from the start of the validation split, that trials are validated on. "
         "Default: all samples",
     )
+    rebatch: bool | None = Field(
+        default=None,
+        description="whether each batch's samples are grouped into micro-batches of similar `Task.sample_costs`, which "
+        "removes padding. With true, a task whose loss depends on the grouping is refused. Default: where it leaves "
+        "the gradient unchanged and the model is large enough to gain",
+    )
     folds: int | None = Field(
         default=None,
         ge=2,

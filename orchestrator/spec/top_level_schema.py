@@ -348,12 +348,24 @@ class Spec(OneVerb):
         if self.federate:
             options["clients"] = count_first_population(self.federate, self.search.space if self.search else {})
         options["shards_weights"] = bool(self.train and self.train.trainer and self.train.trainer.shards_weights)
-        if self.train and self.train.rebatch:
-            sizes = self.train.model_dump(include={"batch_size", "micro_batch_size"})
-            options["rebatch"] = {**sizes, "model": self.train.build_arguments}
         options["frozen_cache"] = plan_frozen_cache(self)
+        options["rebatch"] = self._encode_rebatch()
         options |= {"hooks": self._encode_hooks(), "splits": self.splits, "task_args": self.example_task_args}
         return msgspec.convert(options, ComputeOptions)
+
+    def _encode_rebatch(self) -> dict[str, Any] | None:
+        if self.train:
+            sizes = self.train.model_dump(include={"batch_size", "micro_batch_size"})
+            options = {**sizes, "model": self.train.build_arguments, "required_by": "train.rebatch"}
+            return options if self.train.rebatch else None
+        loop = (self.federate and self.federate.local) or self.search
+        if loop is None or loop.rebatch is False or (self.federate and self.federate.local.privacy):
+            return None
+        if self.compare and "train" in self.compare.of:  # its cells equal runs of `train`
+            return None
+        if loop.rebatch:
+            return {"required_by": "federate.local.rebatch" if self.federate else "search.rebatch"}
+        return {}
 
     @property
     def example_task_args(self) -> dict[str, Any]:

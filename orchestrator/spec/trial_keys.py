@@ -11,7 +11,7 @@ from ripieno.orchestrator.spec.shared_sections import ByMetric
 from ripieno.orchestrator.spec.train_section import Train
 from ripieno.orchestrator.text_formatting import did_you_mean
 
-RUN_KEYS = ("workers", "min_workers", "trainer", "start", "registered_as", "checkpoints")
+RUN_KEYS = ("workers", "min_workers", "trainer", "start", "registered_as", "checkpoints", "rebatch")
 """The keys that `search` shares with `train`, but that describe the run as a whole."""
 
 SECTION_KEYS = tuple(key for key in Search.model_fields if key in Train.model_fields and key not in RUN_KEYS)

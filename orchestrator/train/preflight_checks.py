@@ -153,6 +153,7 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
         on_disk=spec.compute.shards_weights and bool(os.environ.get(SHARED_ROOT_VARIABLE)),
         trainer=get_distributed_trainer(spec),
         balances=train.balance or train.rebatch,
+        rebatch="train.rebatch" if train.rebatch else "",
         optimizers={name: optimizer.settings for name, optimizer in optimizers.items()},
     )
     return StageDryRun(plan, {name: ("train", name) for name in optimizers}, metrics)

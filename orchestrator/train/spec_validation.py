@@ -45,7 +45,6 @@ def validate_train(spec: Spec) -> Iterator[Violation]:
         why = "cannot be combined with `aim: loss`, which discards most gradients. Remove train.wait_for_retries."
         yield reject(("train", "wait_for_retries"), why, ("train", "quorum"))
     yield from _validate_balance(train)
-    yield from _validate_rebatch(spec, train)
     yield from _validate_fixed_batch(spec, train)
     yield from _validate_micro_batches(train)
     yield from _validate_interrupt(train)
@@ -86,15 +85,6 @@ def _validate_balance(train: Train) -> Iterator[Violation]:
     if train.quorum.name not in ("full", "dynamic"):
         why = f"is {train.quorum.name}, but with train.balance a step uses all its gradients. Use dynamic or full."
         yield reject(("train", "quorum"), why, BALANCE)
-
-
-def _validate_rebatch(spec: Spec, train: Train) -> Iterator[Violation]:
-    if train.rebatch and (compiled := spec.compute.compile) and compiled.dynamic is False:
-        why = (
-            "forms micro-batches of many shapes, but compile.dynamic is false, so each would be compiled. Remove "
-            "compile.dynamic or train.rebatch."
-        )
-        yield reject(("train", "rebatch"), why, ("compile", "dynamic"))
 
 
 def _validate_fixed_batch(spec: Spec, train: Train) -> Iterator[Violation]:

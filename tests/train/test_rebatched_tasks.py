@@ -7,10 +7,11 @@ from safetensors.torch import load_file
 import ripieno
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runs.preflight import check
-from ripieno.orchestrator.spec import SpecInvalid
+from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.trainers import Context, load_task, run_kind
 from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.training.batch_cutting import split_plainly
+from ripieno.trainers.training.rebatch_choice import prepare_run_cutter
 from tests.support.digits_runs import open_inline_pool
 from tests.train.test_collective_processes import Workers, require_replay
 
@@ -72,7 +73,7 @@ def test_passes_have_less_padding_and_are_no_larger(tmp_path, size, micro_batch_
     saved = 0
     for block in context.order(0).split(32):  # the last has three samples
         plain = split_plainly(block, micro_batch_size, ranks)
-        cut = context.prepare_cutter().cut(plain)
+        cut = prepare_run_cutter(context).cut(plain)
         before = [context.batch("train", part).numel() for own in plain for part in own if len(part)]
         after = [context.batch("train", part).numel() for own in cut for part in own if len(part)]
         assert sorted(torch.cat([part for own in cut for part in own])) == sorted(block)
@@ -92,9 +93,11 @@ def test_passes_have_less_padding_and_are_no_larger(tmp_path, size, micro_batch_
         ("Squeezing", "IndexError"),
     ],
 )
-def test_plain_batches_are_kept_with_the_cause(tmp_path, caplog, task, cause):
-    (part,) = make_context(tmp_path, task).split_step(torch.arange(16), None)
-    assert part.tolist() == list(range(16))
+def test_a_new_run_is_refused_and_a_stored_one_keeps_plain_batches(tmp_path, caplog, task, cause):
+    with pytest.raises(SpecInvalid, match=rf"(?s)train\.rebatch.*{cause}"):
+        check(make_spec(tmp_path, task))
+    stored = Spec.model_validate(make_spec(tmp_path, task))
+    assert prepare_run_cutter(Context(load_task(stored.task, compute=stored.compute), stored.seed)) is None
     assert cause in caplog.text
 
 
@@ -105,7 +108,7 @@ def test_the_check_allows_dropout_and_leaves_no_trace(tmp_path):
     params = {"epoch": 1, "block": 2, "batch_size": 16, "model": model}
     with_check = run_kind("gradient", inputs, params, context)
     torch.testing.assert_close(run_kind("gradient", inputs, params, context), with_check, rtol=0, atol=0)
-    assert context.prepare_cutter() is not None
+    assert prepare_run_cutter(context) is not None
 
 
 @pytest.mark.parametrize(

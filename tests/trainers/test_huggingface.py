@@ -55,15 +55,19 @@ def train(name: str, state: Path, tracking: Any = None, **options: Any) -> Outco
 
 @pytest.mark.soak
 @pytest.mark.alone
-@pytest.mark.parametrize(
-    "name", ["Films", "Decoder", "Tags", "Speech", "SpeechAdapter", "Summaries", "Answers", "Masked"]
-)
+@pytest.mark.parametrize("name", ["Films", "Decoder", "Tags", "Speech", "SpeechAdapter", "Summaries"])
 def test_rebatching_keeps_the_weights(tasks: Any, tmp_path: Path, name: str) -> None:
     plain = train(name, tmp_path)
     outcome = train(name, tmp_path, rebatch=True)
     torch.testing.assert_close(load_file(outcome.model_file), load_file(plain.model_file), rtol=0, atol=1e-4)
-    keeps_batches = name in ("Answers", "Masked")  # a softmax over the padding too; random masks
-    assert (outcome.weights_sha256 == plain.weights_sha256) == keeps_batches
+    assert outcome.weights_sha256 != plain.weights_sha256
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", ["Answers", "Masked"])  # a softmax over the padding too; random masks
+def test_rebatching_is_refused_if_it_changes_the_loss(tasks: Any, tmp_path: Path, name: str) -> None:
+    with pytest.raises(SpecInvalid, match=r"train\.rebatch.*weighted mean"):
+        train(name, tmp_path, rebatch=True)
 
 
 def make_reference_batch(name: str, tokenizer: Any, rows: list[dict[str, Any]]) -> Any:

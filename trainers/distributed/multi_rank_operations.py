@@ -62,6 +62,7 @@ from ripieno.trainers.tensors.device_transfer import read_scalars
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.epoch_batches import get_block
 from ripieno.trainers.training.flops_and_latency import count_flops, measure_workload
+from ripieno.trainers.training.rebatch_choice import prepare_run_cutter
 from ripieno.trainers.training.training_loop_options import StepOptions, encode_options
 from ripieno.trainers.training.training_step import (
     Batch,
@@ -245,7 +246,7 @@ def prepare(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     for split_ in request.splits if request.same_data else ():
         metrics |= context.fingerprint_split(split_)
     assert request.model is not None, "a gang has one model"
-    context.prepare_cutter()  # its model is freed before the next is built
+    context.cuts.latest = prepare_run_cutter(context)  # its model is freed before the next is built
     model = gang.model(request.model, training, context, {})
     model.engine.allocate_weights()
     model.engine.model.train()

@@ -142,6 +142,9 @@ class _DryRun:
         if self.plan.optimizers and not self.findings:
             with self._record_errors(FindingTopic.TASK):
                 check_hooks(self.context, self.plan, pair, self.gradient_samples)
+        if self.plan.rebatch and Split.TRAIN in self.gradient_samples and not self.findings:
+            with self._record_errors(FindingTopic.TASK):
+                model_and_data_checks.require_cutter(self.context, self.plan, pair.used)
         if self.plan.trainer is not None and Split.TRAIN in self.gradient_samples and not self.findings:
             with self._record_errors(FindingTopic.TRAINER):
                 require_lockstep(self.context, pair, self.plan.trainer)

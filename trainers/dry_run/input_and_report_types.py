@@ -29,6 +29,7 @@ class DryRunPlan:
         together: True if several clients are trained in one vectorized pass.
         federated: True if the training data belongs to clients.
         balances: True if the run uses `Task.sample_costs`.
+        rebatch: The spec's key that requires micro-batches by length, if any.
         chosen_by: Metrics used for model selection.
         registers: True if the run's model is registered in MLflow.
         reports_cache: True to log what the cache of frozen blocks will do.
@@ -51,6 +52,7 @@ class DryRunPlan:
     chosen_by: frozenset[str] = frozenset()
     trainer: Mapping[str, Any] | None = None
     balances: bool = False
+    rebatch: str = ""
     registers: bool = False
     reports_cache: bool = False
 

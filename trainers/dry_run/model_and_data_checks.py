@@ -29,7 +29,7 @@ from ripieno.trainers.dry_run.errors import (
 )
 from ripieno.trainers.dry_run.input_and_report_types import DryRunPlan, Metrics
 from ripieno.trainers.dry_run.state_dict_completeness import ModelPair
-from ripieno.trainers.errors import DataInvalid, MetricsInvalid, NotVectorizable, PredictionsInvalid
+from ripieno.trainers.errors import DataInvalid, MetricsInvalid, NotVectorizable, PredictionsInvalid, RebatchRefused
 from ripieno.trainers.merging.ensembles.conformal_intervals import require_calibration_samples
 from ripieno.trainers.mixed_precision import autocast
 from ripieno.trainers.model_interface import find_differences
@@ -54,6 +54,7 @@ from ripieno.trainers.tasks.sample_costs import read_sample_costs
 from ripieno.trainers.tasks.sample_order import has_custom_order
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.training.prediction_checks import require_plain_inputs, require_servable
+from ripieno.trainers.training.rebatch_choice import find_obstacle
 from ripieno.trainers.training.vmap_forward_backward import check_vmap
 from ripieno.trainers.training.worker_context import Context
 
@@ -155,16 +156,19 @@ def require_costs(context: Context) -> None:
     data = context.dataset(Split.TRAIN)
     with report_user_errors(call):
         first, second = (read_sample_costs(context.task, data, context.samples(Split.TRAIN)) for _ in range(2))
-    if first is None and context.task._compute.rebatch:
-        raise CheckFailed(
-            f"{call} returns None, but train.rebatch needs each sample's length. Define that method, or remove "
-            "train.rebatch"
-        )
     if first is not None and (second is None or not torch.equal(first, second)):
         raise CheckFailed(
             f"{call} returns other costs when called again, so workers would disagree. Compute them from the data, "
             "without timing or random numbers"
         )
+
+
+def require_cutter(context: Context, plan: DryRunPlan, model: FlatModel) -> None:
+    """Check that the model's training batches can be grouped by length."""
+    with report_user_errors(f"{type(context.task).__name__}.sample_costs()"):
+        cause = find_obstacle(context, model.module.train(), plan.batch_size)
+    if cause:
+        raise CheckFailed(str(RebatchRefused(plan.rebatch, cause)))
 
 
 def take_gradient(context: Context, part: DryRunPlan, pair: ModelPair, split: Split, indices: Tensor) -> Tensor:

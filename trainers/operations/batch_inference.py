@@ -21,7 +21,7 @@ from ripieno.trainers.tabular_files.prediction_table import INDEX, encode_table,
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.default_prediction_columns import Targets, make_value_columns, prediction_mode
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.divided_evaluation import require_independent_predictions
+from ripieno.trainers.training.divided_evaluation import load_predicted
 from ripieno.trainers.training.prediction_checks import find_prediction_inverse, require_predictable
 from ripieno.trainers.training.worker_context import Context, SingleItemCache
 
@@ -92,7 +92,7 @@ class _Source:
         if not self._is_checked:
             self._check(context, module)
         context = self.enter(context).for_work(request.start)
-        span, tables = context.span(self.split, request.start, request.count), []
+        span = context.span(self.split, request.start, request.count)
         indices = torch.arange(span.start, span.stop)
         with context.evaluation_mode(), prediction_mode(context.task, self.targets):
             module.eval()
@@ -101,10 +101,10 @@ class _Source:
             def predict(batch: Any) -> Any:
                 return task.predict(module, self.targets.hide_placeholders(batch))
 
-            require_independent_predictions(context, module, self.split, indices, predict)
-            for size, batch in context.batches(self.split, indices):
-                tables.append(make_table(predict(batch), size))
-        table = pa.concat_tables(tables, promote_options="permissive").add_column(0, INDEX, pa.array(indices.numpy()))
+            batches, order = load_predicted(context, module, self.split, indices, predict, "rows")
+            tables = [make_table(predict(batch), size) for size, batch in batches]
+        table = pa.concat_tables(tables, promote_options="permissive").take(order.numpy())
+        table = table.add_column(0, INDEX, pa.array(indices.numpy()))
         raw = read_raw_targets(context.dataset(self.split), indices) if self.targets.inverse else None
         if raw is not None and (position := table.schema.get_field_index("target")) >= 0:
             table = table.set_column(position, "target", make_table(make_value_columns(raw, raw), len(raw))["target"])

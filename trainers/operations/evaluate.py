@@ -182,7 +182,7 @@ def _prepare_evaluation(
             raise _OutputsLost from error
 
     model.module.eval()
-    return BatchEvaluation(context, model.module, split, "metrics", compute)
+    return BatchEvaluation(context, model.module, split, "metrics", compute, may_cut=within is call)
 
 
 def _is_numeric_failure(error: Exception, loss: Callable[[], BatchLoss]) -> bool:

@@ -27,7 +27,7 @@ from ripieno.trainers.tasks.model_outputs import get_logits
 from ripieno.trainers.tasks.output_kinds import OUTPUT_KINDS, find_output_kind
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.divided_evaluation import require_independent_predictions
+from ripieno.trainers.training.divided_evaluation import load_predicted
 from ripieno.trainers.training.worker_context import Context
 
 
@@ -75,10 +75,10 @@ def compute_predictions(
     predicted, labels = [], []
     with context.evaluation_mode():
         model.module.eval()
-        require_independent_predictions(
-            context, model.module, split, samples, partial(context.task._compute_outputs, model.module)
+        batches, order = load_predicted(
+            context, model.module, split, samples, partial(context.task._compute_outputs, model.module), "outputs"
         )
-        for _, batch in context.batches(split, samples):
+        for _, batch in batches:
             targets = _validate_targets(context.task._align_targets(model.module, batch), type(context.task).__name__)
             if classes and targets.is_floating_point():
                 raise PredictionsInvalid(
@@ -94,7 +94,8 @@ def compute_predictions(
             predicted.append(outputs.cpu())
             labels.append(targets.cpu())
     are_values = kind in (VALUES, INDEPENDENT_LOGITS)
-    found = {"values" if are_values else "probabilities": torch.cat(predicted), "targets": torch.cat(labels)}
+    name = "values" if are_values else "probabilities"
+    found = {name: torch.cat(predicted)[order], "targets": torch.cat(labels)[order]}
     if kind in (PROBABILITIES, INDEPENDENT_LOGITS):
         found["kind"] = torch.tensor([OUTPUT_KINDS.index(kind)])
     return found

@@ -20,6 +20,7 @@ from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.epoch_batches import get_block
 from ripieno.trainers.training.flops_and_latency import WORKLOAD_METRICS, count_flops, measure_workload
+from ripieno.trainers.training.rebatch_choice import prepare_run_cutter
 from ripieno.trainers.training.training_step import BackwardOptions, TrainingStep
 from ripieno.trainers.training.vmap_forward_backward import check_vmap, should_vmap
 from ripieno.trainers.training.worker_context import Context
@@ -74,7 +75,7 @@ def _prepare_worker(request: PrepareParams, context: Context) -> Mapping[str, fl
     if request.model is None:
         return metrics
     if request.batch_size and metrics.get("train_samples"):
-        context.prepare_cutter()  # its model is freed before the next is built
+        context.cuts.latest = prepare_run_cutter(context)  # its model is freed before the next is built
         metrics["rehearsed"] = 0.0
         with suppress(Exception), mute_logging():  # the user's code may raise anything
             metrics |= context.division.repeat(partial(_warm_up, request, request.model, context))

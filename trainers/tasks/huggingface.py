@@ -309,20 +309,21 @@ class HuggingFaceTask(Task):
         return batch
 
     def sample_costs(self, data: Dataset[Any]) -> Sequence[float] | Tensor | None:
-        """Count each row's tokens if `train.rebatch` is set. That tokenizes all rows, in every worker.
+        """Count each row's tokens, if the run's training groups rows by length.
+
+        Unless this method is overridden, Ripieno tokenizes only the rows that a worker needs, also in evaluation.
 
         Args:
-            data: The training split.
+            data: A split.
 
         Returns:
-            The lengths, including a separate target's. None without `train.rebatch`, and for images and audio.
+            The lengths, including a separate target's. None without `rebatch`, and for images and audio.
 
         Raises:
             ValueError: A row cannot be tokenized.
         """
         if self._compute.rebatch is None:
             return None
-        names = ("input_ids", LABELS) if self._objective == "seq2seq" else ("input_ids",)
         lengths = []
         with seed_shared_rngs(0, torch.device("cpu")):  # `preprocess_row` may draw random numbers
             for index in range(len(data)):  # type: ignore[arg-type]
@@ -330,10 +331,20 @@ class HuggingFaceTask(Task):
                     batch = self.collate([data[index]])
                 except RowInvalid as error:
                     raise RowInvalid(index, error.problem) from error
-                if not isinstance(batch, Mapping) or any(name not in batch for name in names):
+                if (length := self._count_length(batch)) is None:
                     return None
-                lengths.append(sum(batch[name].numel() for name in names))
+                lengths.append(length)
         return lengths
+
+    @property
+    def _counts_lengths(self) -> bool:
+        return not (self._overrides("sample_costs") or self._media_kind)
+
+    def _count_length(self, batch: Any) -> int | None:
+        if not isinstance(batch, Mapping) or "input_ids" not in batch:
+            return None
+        names = ("input_ids", LABELS) if self._objective == "seq2seq" else ("input_ids",)
+        return sum(batch[name].numel() for name in names if name in batch)
 
     def loss(self, model: nn.Module, batch: Any) -> Weighted:
         """Compute the model's own loss.

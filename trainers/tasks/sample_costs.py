@@ -14,7 +14,7 @@ from ripieno.trainers.tasks.task_base_class import Task
 
 
 def read_sample_costs(task: Task, data: Dataset[Any], samples: int) -> Tensor | None:
-    """Return the cost of each training sample, float64 [samples], or None if the task gives none.
+    """Return the cost of each sample, float64 [samples], or None if the task gives none.
 
     Raises:
         CostsInvalid: There is not one finite, non-negative number for each sample.

@@ -194,12 +194,12 @@ class Task(ABC):
         return samples[torch.randperm(len(samples))]
 
     def sample_costs(self, data: Dataset[Any]) -> Sequence[float] | Tensor | None:
-        """Return the time that each training sample takes, in any unit, such as its length.
+        """Return the time that each sample takes, in any unit, such as its length.
 
-        `train.balance` and `train.rebatch` use it. For `train.rebatch`, it should be the length.
+        `train.balance` uses it. So does the grouping of samples by length, for which it should count their tokens.
 
         Args:
-            data: The training split, as returned by `data`.
+            data: A split, as returned by `data`, or the samples to predict.
 
         Returns:
             One number for each sample, the same on every worker. The default, None, means that all cost the same.
@@ -442,6 +442,15 @@ class Task(ABC):
         if message not in (logged := vars(self).setdefault("_ripieno_warnings", set())):
             logged.add(message)
             log_declared(message)
+
+    @property
+    def _counts_lengths(self) -> bool:
+        """True if `_count_length` finds each sample's cost."""
+        return False
+
+    def _count_length(self, batch: Any) -> int | None:
+        """Return the tokens in a batch of one sample, or None if it has none."""
+        return None
 
     def _bind_split(self, split: Split) -> Self:
         """Return the task whose `collate` and `metrics` handle this split. Adapters to other libraries override it."""

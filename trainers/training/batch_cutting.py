@@ -1,11 +1,12 @@
-"""The micro-batches of `train.rebatch`. They depend only on a batch's samples, so runs replay and resume."""
+"""Passes of samples with similar lengths. They depend only on a batch's samples, so runs replay and resume."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from math import fsum
-from typing import TYPE_CHECKING, TypeAlias
+from math import fsum, isclose, isfinite
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import torch
 from torch import Tensor
@@ -19,7 +20,10 @@ from ripieno._shared.pass_planning.pass_estimation import (
 )
 from ripieno._shared.pass_planning.rebatching import PassModel, predict_time, propose_plans
 from ripieno._shared.pass_planning.step_planning import MIN_GAIN
+from ripieno.trainers.tensors.device_transfer import Scalar
+from ripieno.trainers.training.dataset_costs import SampleCosts
 from ripieno.trainers.training.epoch_batches import split_into_micro_batches
+from ripieno.trainers.training.mean_denominators import MeanId, watch_denominators
 
 if TYPE_CHECKING:
     from ripieno.trainers.distributed.rank_collectives import Ranks
@@ -31,7 +35,7 @@ _propose_cached = lru_cache(maxsize=128)(propose_plans)  # a batch that is loade
 
 
 def split_plainly(indices: Tensor, micro_batch_size: int | None, ranks: Ranks | None) -> Parts:
-    """Return the micro-batches of a run without `train.rebatch`."""
+    """Return the micro-batches of a step that is not cut."""
     if ranks is None:
         return [split_into_micro_batches(indices, micro_batch_size)]
     return [replace(ranks, rank=rank).split_step(indices, micro_batch_size) for rank in range(ranks.size)]
@@ -39,10 +43,19 @@ def split_plainly(indices: Tensor, micro_batch_size: int | None, ranks: Ranks | 
 
 @dataclass(frozen=True, slots=True)
 class BatchCutter:
-    """Groups a batch's samples by length. `costs` has those of all training samples."""
+    """Groups a batch's samples by length.
 
-    costs: Tensor
+    Attributes:
+        fixed: The cost of a pass besides its tokens, in tokens. None stands for a share of a plain pass.
+        adds_rows: A pass of short samples may have more of them than a plain pass.
+        means: For each value that the user's code computes, the means that `WeightCheck` must watch.
+    """
+
+    costs: SampleCosts
     collation: Collation
+    fixed: float | None = None
+    adds_rows: bool = True
+    means: Mapping[str, Sequence[MeanId]] = field(default_factory=dict)
 
     def measure(self, indices: Tensor) -> list[float]:
         """Return the samples' collated lengths."""
@@ -59,10 +72,11 @@ class BatchCutter:
         lengths = tuple(self.measure(indices))
         tokens = [list(map(self.count_tokens, own)) for own in plain]
         ranks = len(plain)
+        share = FIXED_SHARE if ranks == 1 else SHARDED_FIXED_SHARE
         model = PassModel(
-            fixed=(FIXED_SHARE if ranks == 1 else SHARDED_FIXED_SHARE) * fsum(lengths) / len(parts),
+            fixed=share * fsum(lengths) / len(parts) if self.fixed is None else self.fixed,
             budget=max(map(max, tokens)),
-            max_rows=max(map(len, parts)) * (ROWS_OVER_BATCH_SIZE if self.collation.is_known else 1),
+            max_rows=max(map(len, parts)) * (ROWS_OVER_BATCH_SIZE if self.adds_rows and self.collation.is_known else 1),
             is_padded=self._is_padded,
         )
         speeds = (1.0,) * ranks
@@ -72,6 +86,45 @@ class BatchCutter:
                 return [[indices[positions] for positions in own] for own in plan]
         return plain
 
+    def count_saved(self, plain: Sequence[Tensor]) -> float:
+        """Return the tokens that `cut` saves in one process's passes, less the fixed cost of further passes."""
+        before, after = (
+            fsum((self.fixed or 0.0) + self.count_tokens(part) for part in parts)
+            for parts in (plain, self.cut([list(plain)])[0])
+        )
+        return before - after
+
     @property
     def _is_padded(self) -> bool:
         return self.collation.padding is not Padding.NONE
+
+
+class WeightsDiffer(Exception):
+    """The passes of this batch do not give its result, so it must run plainly."""
+
+
+class WeightCheck:
+    """Checks that a value's means divide by numbers in proportion to the weights of one batch's passes.
+
+    The compared samples may have lacked what breaks that, such as a rare class with another weight or an ignored label.
+    """
+
+    def __init__(self, means: Sequence[MeanId]) -> None:
+        self._means = means
+        self._ratios: dict[MeanId, float] = {}
+
+    def run_loss(self, forward: Callable[[], tuple[Tensor, Scalar]]) -> tuple[Tensor, float, None]:
+        """Run a pass, like `PassWeights.run_loss`. Raises WeightsDiffer."""
+        with watch_denominators() as watch:
+            loss, weight = forward()
+        self.require_proportion(watch.list_denominators(), float(loss.detach()), float(weight))
+        return loss, float(weight), None
+
+    def require_proportion(self, denominators: Mapping[MeanId, Any], value: float, weight: float) -> None:
+        """Raise WeightsDiffer unless this pass agrees with the earlier ones."""
+        if weight and not isfinite(value):
+            raise WeightsDiffer
+        for mean in self._means if weight else ():
+            ratio = float(torch.as_tensor(denominators.get(mean, 0.0)).detach()) / weight
+            if not isclose(ratio, self._ratios.setdefault(mean, ratio), rel_tol=1e-4):
+                raise WeightsDiffer

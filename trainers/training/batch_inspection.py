@@ -29,16 +29,19 @@ def uses_batch_statistics(module: nn.Module) -> bool:
     return isinstance(module, kinds) and (module.training or module.running_mean is None)
 
 
-def list_shapes(value: Any) -> Iterator[Sequence[int]]:
-    if isinstance(value, Tensor) and value.is_nested:
-        yield (value.numel(),)
-    elif isinstance(value, Tensor | np.ndarray):
-        yield value.shape
+def list_arrays(value: Any) -> Iterator[Any]:
+    """Yield the tensors and arrays in a batch."""
+    if isinstance(value, Tensor | np.ndarray):
+        yield value
     elif isinstance(value, Mapping | list | tuple):
         for item in value.values() if isinstance(value, Mapping) else value:
-            yield from list_shapes(item)
+            yield from list_arrays(item)
     elif hasattr(value, "__dataclass_fields__"):
-        yield from list_shapes([getattr(value, name) for name in value.__dataclass_fields__])
+        yield from list_arrays([getattr(value, name) for name in value.__dataclass_fields__])
+
+
+def list_shapes(value: Any) -> Iterator[Sequence[int]]:
+    return ((array.numel(),) if getattr(array, "is_nested", False) else array.shape for array in list_arrays(value))
 
 
 def has_label_after_padding(batch: object) -> bool:

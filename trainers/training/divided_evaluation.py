@@ -1,4 +1,4 @@
-"""Evaluation that gives the metrics and predictions of `evaluation_batch_size`, also if such a batch does not fit."""
+"""Evaluation that gives the metrics and predictions of `evaluation_batch_size`, also if its batches are divided."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import cached_property
 from math import fsum, nan
 from typing import Any
+from zlib import crc32
 
 import numpy as np
 import torch
@@ -17,6 +18,7 @@ from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.losses import compute_loss
 from ripieno.trainers.tasks.metric_accumulation import MetricState
 from ripieno.trainers.tasks.metrics import Each, Weighted
+from ripieno.trainers.training.cut_evaluation import NUMBERS, CutEvaluation, restore_order
 from ripieno.trainers.training.division_comparison import LOSS, Means
 from ripieno.trainers.training.mean_denominators import MeanId, watch_denominators
 from ripieno.trainers.training.pass_weighting import EACH, TOTAL, DividedWork, PassWeights
@@ -30,13 +32,21 @@ class BatchEvaluation:
 
     Args:
         compute: Calls the method on a batch of the given size, and returns what `Task.metrics` may return.
+        may_cut: Group the samples by length where that is faster and exact.
     """
 
     def __init__(
-        self, context: Context, module: nn.Module, split: Split, method: str, compute: Callable[[int, Any], Any]
+        self,
+        context: Context,
+        module: nn.Module,
+        split: Split,
+        method: str,
+        compute: Callable[[int, Any], Any],
+        *,
+        may_cut: bool = True,
     ) -> None:
         self._context, self._module, self._split = context, module, split
-        self._method, self._compute = method, compute
+        self._method, self._compute, self._may_cut = method, compute, may_cut
 
     def compare(self, indices: Tensor) -> Mapping[str, Sequence[MeanId]]:
         """Return `DividedWork.choose_weights`, if these samples' batches are divided. Raises DivisionRefused."""
@@ -50,9 +60,7 @@ class BatchEvaluation:
         """Yield each pass's size and metrics. They accumulate as those of whole batches do."""
         context = self._context
         if not (chosen := self.compare(indices)):
-            yield from (
-                (size, self._cached_compute(size, batch)) for size, batch in context.batches(self._split, indices)
-            )
+            yield from self._iter_cut(indices)
             return
         batches = context.batches(self._split, indices)
         for whole in indices.split(context.evaluation_batch):
@@ -68,21 +76,44 @@ class BatchEvaluation:
         split, _ = context.locate(self._split, torch.arange(0))
         return context.frozen_cache.wrap_evaluation(context, self._module, split, self._method, self._compute)
 
+    def _iter_cut(self, indices: Tensor) -> Iterator[tuple[int, Any]]:
+        context, cutter = self._context, None
+        split, indices = context.locate(self._split, indices)
+        context.division.plan_evaluation(len(indices), context.evaluation_batch)
+        if evaluation := self._may_cut and len(indices) > 1 and CutEvaluation.open(context, self._module, split):
+            is_known = self._method == LOSS or self._is_builtin
+            cutter = evaluation.choose_for_means(indices, None if is_known else self._compute_means)
+
+        def run_plainly(samples: Tensor) -> Iterator[tuple[int, Any]]:
+            batches = context.load_passes(split, context.split_evaluation(samples))
+            return ((size, self._cached_compute(size, batch)) for size, batch in batches)
+
+        if not (evaluation and cutter):
+            yield from run_plainly(indices)
+            return
+        for window in evaluation.split_windows(indices):
+            yield from evaluation.run_metrics(cutter, window, self._cached_compute) or run_plainly(window)
+
+    def _compute_means(self, size: int, batch: Any) -> Means:
+        return _reduce_to_means(self._compute(size, batch), size)
+
+    @property
+    def _is_builtin(self) -> bool:
+        task = self._context.task
+        has_own_metrics = not type(task).metrics.__module__.startswith("ripieno.")
+        return self._method == "predict" or not (task._has_custom_loss or has_own_metrics)
+
     def _run_pass(self, size: int, batch: Any) -> tuple[int, dict[str, Any], Mapping[MeanId, Any]]:
         with watch_denominators() as watch:
             metrics = self._compute(size, batch)
         return size, {str(name): metric for name, metric in metrics.items()}, watch.list_denominators()
 
     def _describe_work(self) -> DividedWork:
-        task = self._context.task
-        has_own_metrics = not type(task).metrics.__module__.startswith("ripieno.")
-        is_builtin = self._method == "predict" or not (task._has_custom_loss or has_own_metrics)
-
         def compute(indices: Tensor, batch: Any) -> Means:
-            return _reduce_to_means(self._compute(len(indices), batch), len(indices))
+            return self._compute_means(len(indices), batch)
 
-        name = f"{type(task).__name__}.{self._method}()"
-        return DividedWork(self._context, self._module, self._split, EVALUATION, name, compute, FIX, is_builtin)
+        name = f"{type(self._context.task).__name__}.{self._method}()"
+        return DividedWork(self._context, self._module, self._split, EVALUATION, name, compute, FIX, self._is_builtin)
 
 
 def _share_mean(
@@ -128,14 +159,64 @@ def compute_mean_loss(context: Context, module: nn.Module, split: Split, indices
     return total / weight_sum if weight_sum else nan
 
 
-def require_independent_predictions(
+def load_predicted(
+    context: Context, module: nn.Module, split: Split, indices: Tensor, predict: Callable[[Any], Any], name: str
+) -> tuple[Iterator[tuple[int, Any]], Tensor]:
+    """Return (size, batch) for each pass over these samples, and the position of each sample among the passes' rows.
+
+    Args:
+        predict: Returns a batch's outputs, or its columns by name.
+        name: Identifies `predict` among the callers.
+    Raises:
+        DivisionRefused: The batches do not fit, and dividing them changes the predictions.
+    """
+    _require_independent_predictions(context, module, split, indices, predict)
+    split, indices = context.locate(split, indices)
+    context.division.plan_evaluation(len(indices), context.evaluation_batch)
+    evaluation = CutEvaluation.open(context, module, split) if len(indices) > 1 else None
+
+    def compute(size: int, batch: Any) -> Means:
+        return _summarize(predict(batch), size)
+
+    if evaluation and (cutter := evaluation.choose_for_predictions(indices, compute, name)):
+        parts = [part for window in evaluation.split_windows(indices) for part in evaluation.cut(cutter, window)]
+        return context.load_passes(split, parts), restore_order(indices, parts)
+    return context.load_passes(split, context.split_evaluation(indices)), torch.arange(len(indices))
+
+
+def _summarize(predicted: Any, size: int) -> Means:
+    """Return for each column two means over its rows: one changes with its floats, and one with all else."""
+    means: dict[str, tuple[float, float]] = {}
+    for name, column in predicted.items() if isinstance(predicted, Mapping) else [("outputs", predicted)]:
+        numbers = forms = 0.0
+        for cell in column.values if isinstance(column, Each) else column:
+            floats = [torch.zeros(0, dtype=torch.float64)]
+            forms += crc32(repr(_extract_floats(cell, floats)).encode())
+            numbers += _project(torch.cat(floats).nan_to_num(0, 0, 0).abs()[None])
+        means |= {f"{NUMBERS}{name}": (numbers / size, size), f"form {name}": (forms / size, size)}
+    return means
+
+
+def _extract_floats(cell: Any, floats: list[Tensor]) -> Any:
+    """Return a cell with shapes in place of its floats, and append those to `floats`."""
+    if isinstance(cell, Mapping):
+        return {key: _extract_floats(item, floats) for key, item in cell.items()}
+    if isinstance(cell, list | tuple):
+        return [_extract_floats(item, floats) for item in cell]
+    if isinstance(cell, float) or (isinstance(cell, np.ndarray | np.generic) and cell.dtype.kind == "f"):
+        cell = torch.tensor(cell, dtype=torch.float64)
+    if isinstance(cell, Tensor) and cell.is_floating_point():
+        floats.append(cell.detach().cpu().double().flatten())
+        return cell.shape
+    return cell.tolist() if isinstance(cell, Tensor | np.ndarray) else cell
+
+
+def _require_independent_predictions(
     context: Context, module: nn.Module, split: Split, indices: Tensor, predict: Callable[[Any], Any]
 ) -> None:
     """Raise DivisionRefused if these samples' batches are divided, and that changes a prediction's first number.
 
-    Args:
-        predict: Returns a batch's outputs, or its columns by name. Classes and text are not compared, since rounding
-            and sampling change them.
+    Classes and text are not compared, since rounding and sampling change them.
     """
 
     def compute(size: int, batch: Any) -> dict[str, Each]:

@@ -286,6 +286,8 @@ def _sample_gradient(loss: Tensor | float, parameters: Sequence[Tensor]) -> Tens
 def _remove_dropout(module: nn.Module) -> None:
     if "dropout" in type(module).__name__.lower():
         module.training = False
+    if isinstance(module, nn.Dropout):  # an attention layer passes this rate to its kernel
+        module.p = 0.0
     for name, value in list(vars(module).items()):
         if isinstance(value, float) and any(word in name for word in DROP_RATES):
             setattr(module, name, 0.0)

@@ -10,7 +10,7 @@ Where workers average their gradients, centrally or by all-reduce, `update_flat_
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import cached_property, partial
 from math import inf, isfinite
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
@@ -30,8 +30,10 @@ from ripieno.trainers.tasks.losses import start_loss
 from ripieno.trainers.tasks.metrics import check_weight
 from ripieno.trainers.tensors.device_transfer import Scalar, read_scalars
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.batch_cutting import split_plainly
+from ripieno.trainers.training.batch_cutting import BatchCutter, WeightCheck, WeightsDiffer, split_plainly
+from ripieno.trainers.training.division_comparison import LOSS
 from ripieno.trainers.training.pass_weighting import PassWeights, weigh_training_passes
+from ripieno.trainers.training.rebatch_choice import prepare_training_cutter
 from ripieno.trainers.training.training_loop_options import TrainOptions
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import Layout
@@ -108,8 +110,9 @@ class TrainingStep:
         measure: Starts further scalars after the backward pass. They are read from the device together with the loss.
         before_last: Called before the last backward pass, with the result and the divisor that the gradients will get.
             `measure` is then not called.
+        may_cut: False keeps the plain micro-batches, whatever `rebatch` says.
         scale: The loss scale of the latest gradient.
-    Exact: In float32 and without micro-batches, the bits of `zero_grad, loss.backward(), clip_grad_norm_, step`.
+    Exact: In float32 and in one pass, the bits of `zero_grad, loss.backward(), clip_grad_norm_, step`.
     Cost: One wait for the device. With micro-batches whose loss weight is on the device, one more for each.
     """
 
@@ -132,6 +135,8 @@ class TrainingStep:
         self.change_batch: Callable[[Any], Any] = lambda batch: batch
         self.measure: Callable[[], Mapping[str, Scalar]] = dict
         self.before_last: Callable[[BatchResult, float], None] | None = None
+        self.may_cut = context.task._compute.rebatch is not None and split is Split.TRAIN
+        self._cutters: dict[int, BatchCutter | None] = {}  # by the samples of a plain pass
         self._split, self._proximal, self._correction = split, proximal, correction
         self._anchors = [parameter.detach().clone() for parameter in self.parameters] if proximal else []
         compute, given = context.task._compute, options if isinstance(options, BackwardOptions) else None
@@ -213,13 +218,30 @@ class TrainingStep:
         samples = ranks.count_largest_share(len(indices)) if ranks else len(indices)
         size = division.plan_training(samples, self.options.micro_batch_size, is_fixed=self._is_fixed)
         try:
-            parts = self.context.split_step(indices, size)
+            cutter = self._choose_cutter(len(indices), size) if self.may_cut else None
+            parts = self.context.split_step(indices, size, cutter)
             is_forced = size != self.options.micro_batch_size and division.is_compared(TRAINING)
             is_compared = is_forced and len(split_plainly(indices, size, ranks)[0]) > 1
-            return self._run_passes(indices, parts, self._weigh_passes(indices) if is_compared else None)
+            weights = self._weigh_passes(indices) if is_compared else None
+            if weights is None and cutter and LOSS in cutter.means and len(parts) > 1:
+                with suppress(WeightsDiffer):
+                    return self._run_passes(indices, parts, WeightCheck(cutter.means[LOSS]))
+                self.zero_grad()
+                parts = self.context.split_step(indices, size)
+            return self._run_passes(indices, parts, weights)
         except Exception as error:
             division.shrink_training(error, self.model.module, is_fixed=self._is_fixed)
             raise
+
+    def _choose_cutter(self, samples: int, micro_batch_size: int | None) -> BatchCutter | None:
+        options, batch_size = self.context.task._compute.rebatch, self.options.batch_size
+        assert options is not None
+        if samples > batch_size + 1 and options.model is None:
+            return None  # the comparison would not cover a batch of this size
+        if (rows := min(micro_batch_size or batch_size, batch_size)) not in self._cutters:
+            self._cutters[rows] = prepare_training_cutter(self.context, self.model.module, rows, options)
+        self.context.cuts.latest = self._cutters[rows]
+        return self._cutters[rows]
 
     def _weigh_passes(self, indices: Tensor) -> PassWeights | None:
         """Return the weights of passes that a lack of memory has forced, or None for the task's own."""
@@ -243,7 +265,9 @@ class TrainingStep:
         run = context.frozen_cache.wrap_loss(context, self.model.module, self._split, self.precision)
         return None if run is None else lambda indices: run(change(load(indices)), indices)
 
-    def _run_passes(self, indices: Tensor, parts: Sequence[Tensor], weights: PassWeights | None) -> BatchResult:
+    def _run_passes(
+        self, indices: Tensor, parts: Sequence[Tensor], weights: PassWeights | WeightCheck | None
+    ) -> BatchResult:
         shares, forward = self._make_shares(indices, len(parts)), self._cached_forward or self._forward
         for number, part in enumerate(parts):
             if self.interruptible and self.is_interrupted():

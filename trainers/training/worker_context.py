@@ -6,6 +6,7 @@ import json
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
+from copy import copy
 from dataclasses import MISSING, dataclass, field, fields, replace
 from functools import lru_cache, partial
 from itertools import islice
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.data import Dataset, default_collate
 
 from ripieno._shared.pass_sizes import EVALUATION
@@ -36,6 +37,7 @@ from ripieno.trainers.models.discarded_models import DiscardedModels
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.models.model_construction import build_model
 from ripieno.trainers.models.sharded_model_metadata import Outline, build_outline, build_without_values, get_state
+from ripieno.trainers.models.supernet_module import Supernet
 from ripieno.trainers.optimizing.functional_optimizer import Stepper
 from ripieno.trainers.optimizing.lr_schedules import Schedule, Scheduled
 from ripieno.trainers.rng_seeding import are_draws_secret, derive_seed, make_secret_rng, seed_rngs, seed_shared_rngs
@@ -53,6 +55,7 @@ from ripieno.trainers.tensors.device_transfer import copy_to_host
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.batch_cutting import BatchCutter, split_plainly
 from ripieno.trainers.training.batch_division import BatchDivision
+from ripieno.trainers.training.dataset_costs import SampleCosts, open_sample_costs
 from ripieno.trainers.training.epoch_batches import (
     MAX_STORED_ORDER,
     KeyedPermutation,
@@ -61,7 +64,6 @@ from ripieno.trainers.training.epoch_batches import (
     split_into_micro_batches,
 )
 from ripieno.trainers.training.frozen_cache.cached_passes import FrozenCache
-from ripieno.trainers.training.rebatch_choice import choose_cutter
 from ripieno.trainers.training.recent_tasks import RecentTasks
 from ripieno.trainers.training.step_profiler import StepProfiler
 from ripieno.trainers.weights.model_file import require_loadable
@@ -75,7 +77,7 @@ EVALUATION_BATCH = 250
 
 _SHARED_BY_TASKS = frozenset({
     "loaded", "division", "frozen_cache",
-    "_models", "_first_weights", "_discarded", "_outlines", "_steppers", "_steps", "_tasks",
+    "_models", "_first_weights", "_arguments", "_discarded", "_outlines", "_steppers", "_steps", "_tasks",
 })  # fmt: skip
 """The state of a `Context` that all Task arguments share, so a process has one model. All other state is their own."""
 
@@ -131,6 +133,21 @@ class _Steps:
     profiler: StepProfiler = field(default_factory=StepProfiler)
 
 
+@dataclass(slots=True)
+class Cuts:
+    """A process's findings about grouping one task's samples by length.
+
+    Attributes:
+        costs: By the id of a dataset, which the entry keeps alive.
+        choices: The cutters of `rebatch_choice`, or its reasons against one.
+        latest: The cutter of the latest training step. Batches that are loaded ahead will probably get it too.
+    """
+
+    costs: dict[int, tuple[Dataset[Any], SampleCosts | None]] = field(default_factory=dict)
+    choices: dict[Hashable, BatchCutter | str] = field(default_factory=dict)
+    latest: BatchCutter | None = None
+
+
 @dataclass(frozen=True, slots=True)
 class Context:
     """Per-process state for running work items, one at a time.
@@ -175,9 +192,11 @@ class Context:
     loaded: LoadedBatches = field(default_factory=LoadedBatches)
     division: BatchDivision = field(default_factory=BatchDivision)
     frozen_cache: FrozenCache = field(default_factory=FrozenCache)
+    cuts: Cuts = field(default_factory=Cuts)
     _run_seed: int | None = None  # set if `seed` differs from the run's seed
     _models: SingleItemCache[FlatModel] = field(default_factory=SingleItemCache)
     _first_weights: WeakKeyDictionary[FlatModel, Tensors] = field(default_factory=WeakKeyDictionary)
+    _arguments: WeakKeyDictionary[FlatModel, dict[str, Any]] = field(default_factory=WeakKeyDictionary)
     _discarded: DiscardedModels = field(default_factory=DiscardedModels)
     _outlines: SingleItemCache[Outline] = field(default_factory=SingleItemCache)
     _keepable: set[str] = field(default_factory=set)
@@ -192,7 +211,6 @@ class Context:
         default_factory=lambda: (SingleItemCache(), SingleItemCache())
     )
     _costs: SingleItemCache[Tensor | None] = field(default_factory=SingleItemCache)
-    _cutters: SingleItemCache[BatchCutter | None] = field(default_factory=SingleItemCache)
     _partitions: SingleItemCache[ClientIndices] = field(default_factory=SingleItemCache)
     _proxies: SingleItemCache[ProxySamples] = field(default_factory=SingleItemCache)
     _drawn: SingleItemCache[Tensor] = field(default_factory=SingleItemCache)
@@ -268,6 +286,20 @@ class Context:
         model = self._models.find(self._make_model_key(arguments))
         return model if model is not None and model.has_base else None
 
+    def find_resident(self, module: nn.Module) -> tuple[str, FlatModel] | None:
+        """Return the key of the cached model's arguments and that model, if this is its module and no supernet."""
+        for model, arguments in () if isinstance(module, Supernet) else self._arguments.items():
+            if model.module is module and self._models.find(key := self._make_model_key(arguments)) is model:
+                return key, model
+        return None
+
+    def rebuild_weights(self, model: FlatModel) -> Tensors:
+        """Return the cached model's first weights under the run's seed, read-only. Nothing is added to the device."""
+        if model in self._first_weights:
+            return self._first_weights[model]
+        task = copy(self.task)  # it may keep the model that it has built
+        return model.layout.flatten_state(_build_state(task, self._arguments[model], self.run_seed, self.device))
+
     def make_first_weights(self, arguments: Mapping[str, Any]) -> Tensors:
         """Return the weights of `new_model`.
 
@@ -331,6 +363,7 @@ class Context:
     def _build_resident_model(self, arguments: Mapping[str, Any]) -> FlatModel:
         rebuild = partial(_build_state, self.task, dict(arguments), self.run_seed, self.device)
         model = self._build_flat_model(arguments, self.run_seed, rebuild)
+        self._arguments[model] = dict(arguments)
         if model.has_base:
             release_freed_memory()
             if 2 * model.layout.size <= model.layout.parameters:  # else their copy would cost more than it saves
@@ -412,19 +445,21 @@ class Context:
         data = self.dataset(Split.TRAIN)
         return self._costs.get(0, lambda: read_sample_costs(self.task, data, self.samples(Split.TRAIN)))
 
-    def prepare_cutter(self) -> BatchCutter | None:
-        """Return the cutter of `train.rebatch`, or None for plain batches. In a gang, the first call is collective."""
-        options = self.task._compute.rebatch
-        if options is None:
-            return None
-        return self._cutters.get(0, lambda: choose_cutter(self._leave_step(), options))
+    def open_costs(self, split: Split, *, is_required: bool = False) -> SampleCosts | None:
+        """Return the cached result of `open_sample_costs` for a split of `Task.data`."""
+        if id(data := self.dataset(split)) not in self.cuts.costs:
+            self.cuts.costs[id(data)] = data, open_sample_costs(self.task, data, is_required=is_required)
+        return self.cuts.costs[id(data)][1]
 
-    def _leave_step(self) -> Context:
+    def leave_step(self) -> Context:
+        """Return a context whose batches do not depend on the present step or trial, and do not count as theirs."""
         return replace(self, seed=self.run_seed, loaded=LoadedBatches(), _steps=_Steps())
 
-    def split_step(self, indices: Tensor, micro_batch_size: int | None) -> Sequence[Tensor]:
+    def split_step(
+        self, indices: Tensor, micro_batch_size: int | None, cutter: BatchCutter | None = None
+    ) -> Sequence[Tensor]:
         """Return the micro-batches that this process runs for a step's samples."""
-        if cutter := self.prepare_cutter():
+        if cutter:
             parts = cutter.cut(split_plainly(indices, micro_batch_size, self.ranks))
             return parts[self.ranks.rank if self.ranks else 0]
         split = self.ranks.split_step if self.ranks else split_into_micro_batches
@@ -510,7 +545,11 @@ class Context:
         options = self.task._compute
         micro_batch_size = self.division.get_training_size(micro_batch_size)
         seeded = ((indices, _derive_cached(self.seed, "transforms", epoch)) for epoch, indices in steps)
-        for indices, seed in self._read_ahead(split, seeded, lambda step: self.split_step(step, micro_batch_size)):
+
+        def divide(step: Tensor) -> Sequence[Tensor]:
+            return self.split_step(step, micro_batch_size, self.cuts.latest if split is Split.TRAIN else None)
+
+        for indices, seed in self._read_ahead(split, seeded, divide):
             self._steps.seed = seed
             if options.profile is not None:
                 self._steps.profiler.begin_step(options.profile)
@@ -564,9 +603,10 @@ class Context:
 
     def count_evaluation_passes(self, samples: int) -> int:
         """Return the length of `batches` for this many samples."""
-        return len(self._split_evaluation(torch.arange(samples))) if samples else 0
+        return len(self.split_evaluation(torch.arange(samples))) if samples else 0
 
-    def _split_evaluation(self, indices: Tensor) -> list[Tensor]:
+    def split_evaluation(self, indices: Tensor) -> list[Tensor]:
+        """Return the samples of each of `batches`."""
         size = self.division.get_evaluation_size(self.evaluation_batch)
         batches = indices.split(self.evaluation_batch) if self.division.is_compared(EVALUATION) else [indices]
         return [part for batch in batches for part in batch.split(size)]
@@ -578,8 +618,11 @@ class Context:
         """
         split, indices = self.locate(split, indices)
         self.division.plan_evaluation(len(indices), self.evaluation_batch)
-        parts = ((part, self.run_seed) for part in self._split_evaluation(indices))
-        for part, seed in self._read_ahead(split, parts, lambda samples: [samples]):
+        yield from self.load_passes(split, self.split_evaluation(indices))
+
+    def load_passes(self, split: Split, parts: Iterable[Tensor]) -> Iterator[tuple[int, Any]]:
+        """Yield (size, batch) for evaluation passes, whose split and samples are those that `locate` returns."""
+        for part, seed in self._read_ahead(split, ((part, self.run_seed) for part in parts), lambda part: [part]):
             yield len(part), self._load_batch(split, part, seed)
 
     def randomness(self) -> AbstractContextManager[None]:

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from ripieno.trainers.dry_run import DryRunPlan
 
 SPACE: Keys = ("search", "space")
-FIXED_KEYS = ("min_workers", "start", "registered_as", "precision", "metric", "mode")
+FIXED_KEYS = ("min_workers", "start", "registered_as", "precision", "rebatch", "metric", "mode")
 """The keys of `train` and `search` that the cells must share."""
 
 

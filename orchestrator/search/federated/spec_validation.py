@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from ripieno.trainers import Context
 
 SPACE: Keys = ("search", "space")
-LOCAL_KEYS = (*TrainOptions.__struct_fields__, "optimizer", "learning_rate_schedule")
-FIXED_KEYS = (*SHARED_KEYS, "rounds", "evaluate_every", "local.precision")
+LOCAL_KEYS = (*TrainOptions.__struct_fields__, "optimizer", "learning_rate_schedule", "rebatch")
+FIXED_KEYS = (*SHARED_KEYS, "rounds", "evaluate_every", "local.precision", "local.rebatch")
 PBT_KEYS = ("local.optimizer.", "local.proximal", "local.steps", "local.epochs", "local.batch_size", "local.clip_")
 MAX_STATE_BYTES = 8 << 30
 

@@ -21,6 +21,7 @@ def validate_compute(spec: Spec) -> Iterator[Violation]:
         ("profile",): spec.profile,
     }
     yield from _validate_hooks(spec)
+    yield from _validate_rebatch(spec)
     if (options := spec.compute.compile) and options.mode is not None and options.backend != "inductor":
         yield reject(
             ("compile", "mode"), f"applies only to the backend inductor, not to {options.backend}. Remove compile.mode."
@@ -57,6 +58,26 @@ def find_hook_conflict(spec: Spec, *, has_step_hooks: bool) -> Keys | None:
         ("train", "overlap"): has_step_hooks and train and train.overlap,
     }
     return next((keys for keys, value in conflicts.items() if value), None)
+
+
+def _validate_rebatch(spec: Spec) -> Iterator[Violation]:
+    federate, search = spec.federate, spec.search
+    loop = spec.train or (federate and federate.local) or search
+    if not (loop and loop.rebatch):
+        return
+    keys: Keys = ("federate", "local", "rebatch") if federate else (spec.verb, "rebatch")
+    compiled, is_grouped = spec.compute.compile, federate and federate.group_size > 1
+    conflicts: dict[Keys, tuple[object, str]] = {
+        ("compile", "dynamic"): (compiled and compiled.dynamic is False, "would compile each shape of a micro-batch"),
+        ("federate", "local", "privacy"): (federate and federate.local.privacy, "pads no sample"),
+        ("federate", "together"): (is_grouped, "stacks the clients' whole batches"),
+        ("search", "trainer"): (search and search.trainer, "divides a trial's batches among its ranks"),
+        ("search", "method", "autohas"): (search and search.autohas, "trains most architectures for a few steps only"),
+    }
+    for other, (is_set, why) in conflicts.items():
+        if is_set:
+            problem = f"cannot be combined with {format_keys(other)}, which {why}. Remove {format_keys(keys)}."
+            yield reject(keys, problem, other)
 
 
 def _validate_hooks(spec: Spec) -> Iterator[Violation]:

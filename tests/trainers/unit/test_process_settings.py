@@ -37,6 +37,7 @@ EXAMPLES = [
     errors.WeightsMismatch("weights", "3 parameters", "4 parameters"),
     errors.ShardMissing("the weights"),
     errors.MetricsInvalid("Task.metrics", "None as 'f1', which is no number"),
+    errors.RebatchRefused("search.rebatch", "Task.sample_costs returns None"),
     errors.CostsInvalid("-1 for sample 3"),
     errors.OrderInvalid("int64 [9] for 10 samples"),
     errors.ClientTooSmall("7", "it has no training samples"),

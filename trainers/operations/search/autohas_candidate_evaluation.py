@@ -35,6 +35,7 @@ from ripieno.trainers.training.training_step import TrainingStep
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
+MIN_CUT_STEPS = 16  # fewer would not repay the comparison of divided batches, which each architecture needs
 BATCH_NORM_BATCHES = 20  # batches for re-estimating BatchNorm statistics
 
 
@@ -96,7 +97,9 @@ def train_candidate(
     model.load(_make_initial_weights(request, inputs, context.with_seed(seed)))
     with seed_rngs(seed, context.device):
         hooks = LoopHooks(model, context, {}, local=False)
-        losses = sequence.train(TrainingStep(model, request, context, model.optimizer(request.optimizer), hooks))
+        step = TrainingStep(model, request, context, model.optimizer(request.optimizer), hooks)
+        step.may_cut &= request.steps >= MIN_CUT_STEPS
+        losses = sequence.train(step)
         blocks = islice(sequence.indices(context), BATCH_NORM_BATCHES)
         batches = (load_divisible(context, Split.TRAIN, indices) for indices in blocks)
         recompute_batch_norm(
