@@ -26,7 +26,7 @@ LISTED_KEYS = ("aggregation", "partition")
 NESTED_SECTIONS: Mapping[str, type[Train | Search]] = {"train": Train, "search": Search}
 """The sections that move to `compare.of`, because the run itself is a search."""
 
-RUN_KEYS = ("workers", "min_workers", "model", "frozen", "start", "registered_as", "precision", "batch_size")
+RUN_KEYS = ("workers", "min_workers", "model", "frozen", "start", "registered_as", "precision", "batch_size", "rebatch")
 """The keys of such a section that the whole run needs too."""
 
 

@@ -197,9 +197,7 @@ class Local(TrainSection):  # type: ignore[misc]
     )
     rebatch: bool | None = Field(
         default=None,
-        description="whether each batch's samples are grouped into micro-batches of similar `Task.sample_costs`, which "
-        "removes padding. With true, a task whose loss depends on the grouping is refused. Default: where it leaves "
-        "the gradient unchanged and the model is large enough to gain",
+        description="whether samples are grouped by length. Default: where that is exact and faster",
     )
     optimizer: Optimizer = Field(
         default=Optimizer.model_validate({"name": "sgd", "lr": 0.05, "momentum": 0.9}),

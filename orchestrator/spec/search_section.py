@@ -248,9 +248,7 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
     )
     rebatch: bool | None = Field(
         default=None,
-        description="whether each batch's samples are grouped into micro-batches of similar `Task.sample_costs`, which "
-        "removes padding. With true, a task whose loss depends on the grouping is refused. Default: where it leaves "
-        "the gradient unchanged and the model is large enough to gain",
+        description="whether samples are grouped by length. Default: where that is exact and faster",
     )
     folds: int | None = Field(
         default=None,

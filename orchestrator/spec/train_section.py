@@ -173,8 +173,7 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
     rebatch: bool = Field(
         default=False,
         description="if true, each gradient's samples are grouped into micro-batches of similar `Task.sample_costs`, "
-        "which removes padding. No micro-batch has more padded tokens than the largest plain one. A task whose loss "
-        "depends on the grouping is refused",
+        "which removes padding",
     )
     elastic_batch: ElasticBatch | None = Field(
         default=None,

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
+from itertools import dropwhile
 from math import inf, prod
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -100,9 +101,13 @@ def bound_fixed_cost(device: torch.device, module: nn.Module) -> float:
     return estimate_fixed_cost(device, 0, sum(map(_count_weights, module.modules())))
 
 
-def measure_fixed_cost(context: Context, module: nn.Module, compute: Compute, batches: Sequence[Any]) -> float:
+def measure_fixed_cost(
+    context: Context, module: nn.Module, compute: Compute, batches: Sequence[Any], *, is_cached: bool
+) -> float:
     """Return `estimate_fixed_cost` for the layers whose inputs differ between two batches of one sample.
 
+    Args:
+        is_cached: The layers before the first trained one take their output from the cache of frozen blocks.
     Raises:
         Obstacle: A pass changes a buffer.
     """
@@ -129,7 +134,8 @@ def measure_fixed_cost(context: Context, module: nn.Module, compute: Compute, ba
         for batch in batches:
             inputs.append(Counter())
             try_pass(module, partial(run, batch), has_gradients=False, owners=[context.task])
-    weights = sum(_count_weights(layer) for layer in calls if inputs[0][layer] != inputs[1][layer])
+    layers = dropwhile(lambda one: is_cached and not any(p.requires_grad for p in one.parameters(False)), calls)
+    weights = sum(_count_weights(layer) for layer in layers if inputs[0][layer] != inputs[1][layer])
     per_pass = calls.total() / len(batches)
     return estimate_fixed_cost(context.device, per_pass, weights, per_pass / max(len(calls), 1))
 

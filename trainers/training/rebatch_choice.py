@@ -97,9 +97,9 @@ def remember_choice(context: Context, key: Hashable, choose: Callable[[], BatchC
 
 
 def prepare_training_cutter(
-    context: Context, module: nn.Module, rows: int, options: RebatchOptions
+    context: Context, module: nn.Module, rows: int, options: RebatchOptions, *, is_cached: bool
 ) -> BatchCutter | None:
-    """Return the cutter for a model's plain passes of `rows` samples, or None.
+    """Return the cutter for a model's plain passes of `rows` samples, or None. See `measure_fixed_cost`.
 
     Raises:
         RebatchRefused: The spec asks for it, but the passes would change the result.
@@ -121,8 +121,9 @@ def prepare_training_cutter(
     elif not (chosen := find_batch_dependence(module)):
         modes = tuple(layer.training for layer in module.modules()), *(p.requires_grad for p in module.parameters())
         choose = partial(choose_by_loss, module=module, split=Split.TRAIN, costs=costs, rows=rows, model=resident[1])
-        key = resident[0], rows, is_required, hash(modes)
-        chosen = remember_choice(context, key, lambda: try_choice(context, partial(choose, is_required=is_required)))
+        choose = partial(choose, is_required=is_required, is_cached=is_cached)
+        key = resident[0], rows, is_required, is_cached, hash(modes)
+        chosen = remember_choice(context, key, partial(try_choice, context, choose))
     if isinstance(chosen, str) and is_required:
         raise RebatchRefused(options.required_by, chosen)
     return None if isinstance(chosen, str) else chosen
@@ -149,6 +150,7 @@ def choose_by_loss(
     model: FlatModel | None,
     *,
     is_required: bool,
+    is_cached: bool = False,
 ) -> BatchCutter:
     """Return a cutter if `Task.loss` allows it in the module's mode. Call it by `try_choice`.
 
@@ -165,7 +167,9 @@ def choose_by_loss(
             if model is not None:
                 stack.enter_context(_lend_first_weights(context, model))
 
-        cutter = fit_cutter(context, module, split, costs, passes, compute, lend_weights, is_required=is_required)
+        cutter = fit_cutter(
+            context, module, split, costs, passes, compute, lend_weights, is_required=is_required, is_cached=is_cached
+        )
         batches = choose_triples(cutter, passes, are_short=True)
         if task._has_custom_loss:  # a loss on the k hardest samples is a plain mean in a smaller batch
             samples = torch.cat(passes)
@@ -191,6 +195,7 @@ def fit_cutter(
     before_passes: Callable[[], None] = lambda: None,
     *,
     is_required: bool,
+    is_cached: bool = False,
 ) -> BatchCutter:
     """Return a cutter with the task's collation and the model's fixed cost. The cheapest refusals come first."""
     samples = torch.cat(list(passes))
@@ -204,7 +209,8 @@ def fit_cutter(
     if not module.training:
         require_kept_order(context, split, pair)
     before_passes()
-    fixed = measure_fixed_cost(context, module, compute, [context.batch(split, sample) for sample in pair[:, None]])
+    singles = [context.batch(split, sample) for sample in pair[:, None]]
+    fixed = measure_fixed_cost(context, module, compute, singles, is_cached=is_cached)
     if is_required:
         rows = len(passes[0]) if module.training else min(len(passes[0]), MAX_COMPARED_ROWS)
         return replace(cutter, fixed=min(fixed, FIXED_SHARE * rows * fsum(lengths) / len(lengths)))

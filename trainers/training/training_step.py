@@ -239,7 +239,8 @@ class TrainingStep:
         if samples > batch_size + 1 and options.model is None:
             return None  # the comparison would not cover a batch of this size
         if (rows := min(micro_batch_size or batch_size, batch_size)) not in self._cutters:
-            self._cutters[rows] = prepare_training_cutter(self.context, self.model.module, rows, options)
+            module, is_cached = self.model.module, self._cached_forward is not None
+            self._cutters[rows] = prepare_training_cutter(self.context, module, rows, options, is_cached=is_cached)
         self.context.cuts.latest = self._cutters[rows]
         return self._cutters[rows]
 
