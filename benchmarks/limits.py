@@ -202,6 +202,7 @@ GOALS = (
     Check("start_up", "From `submit` to the first step on a warm cluster, over Ray Train's time",
           divide("first round, s", "system", "ripieno submit, warm cluster", "Ray Train, warm cluster"), "≤", 0.333),
     Check("start_up", "Seconds that a GPU is idle between two queued commands", select("idle, s"), "≤", 3),
+    Check("csv_reading", "CPU time of reading a CSV file of 100 MB, over pyarrow's", select("ratio", MB=100), "≤", 2),
     Check("data_loading", "Steps/s with slow reads, over a DataLoader loop's", select("ratio"), "≥", 0.95),
     Check("tracking", "Steps/s with MLflow, over those without", select("on / off"), "≥", 0.97),
     Check("backup_workers", "The default quorum with unequal batches: samples/s over `full`'s",

@@ -361,6 +361,10 @@ TABLES: Mapping[str, Callable[[], str]] = {
         pivot=(lambda row: f"{row['workers']} workers",
                lambda row: "{on / off:.3f} ({rounds/s off:.1f})".format(**row)),
     ),
+    "csv_reading": Table(
+        "csv_reading", "csv_reading",
+        {"File": "file", "MB": "MB", "`read_table`, s": "read_table, s", "pyarrow, s": "pyarrow, s", "Ratio": "ratio"},
+    ),
     "data_loading": Table(
         "data_loading --quick", "data_loading",
         {"Case": "case", "Ripieno, steps/s": "ripieno, steps/s", "Plain loop": "plain, steps/s"},
