@@ -27,7 +27,7 @@ def step_directly(optimizer: optim.Optimizer) -> bool:
 
     Exact: The bits of `optimizer.step()`. Each process first compares the two, since torch may change its formulas.
     """
-    kind = type(optimizer)
+    kind: Any = type(optimizer)
     if kind not in _STEPS or _is_observed(optimizer):
         return False
     groups = []
@@ -45,7 +45,7 @@ def step_directly(optimizer: optim.Optimizer) -> bool:
 def _is_observed(optimizer: optim.Optimizer) -> bool:
     hooks = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
     shared = getattr(_BASE, "_global_optimizer_pre_hooks", True) or getattr(_BASE, "_global_optimizer_post_hooks", True)
-    return bool(hooks or shared) or "step" in vars(optimizer) or torch.autograd._profiler_enabled()
+    return bool(hooks or shared) or "step" in vars(optimizer) or torch._C._autograd._profiler_enabled()
 
 
 def _list_stepped(optimizer: optim.Optimizer, group: Mapping[str, Any]) -> _Stepped | None:
