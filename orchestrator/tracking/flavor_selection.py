@@ -29,6 +29,7 @@ from ripieno.trainers.tasks.example_model_inputs import Call, load_call, record_
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.tasks.huggingface_export import is_adapter, is_pretrained_ensemble
 from ripieno.trainers.tasks.recorded_outputs import check_outputs
+from ripieno.trainers.weights.exported_model import Traced
 from ripieno.trainers.weights.model_description import read_description
 from ripieno.trainers.weights.model_file import load_model
 
@@ -44,11 +45,13 @@ class _Architecture:
     Attributes:
         task: The task with its tokenizer, unless it keeps a module, which an export may modify.
         calls: The result of `_collect_calls`.
+        traced: See `save_traced`.
         checked: See `export_text_model`.
     """
 
     task: Task | None = None
     calls: list[Call] = field(default_factory=list)
+    traced: list[Traced] = field(default_factory=list)
     checked: set[bool] = field(default_factory=set)
 
     def load(self, files: ModelFiles, paths: Sequence[str]) -> tuple[Task, nn.Module]:
@@ -92,7 +95,8 @@ def write_flavor(files: ModelFiles, paths: Sequence[str], folder: Path, logged: 
     if not is_ensemble and not (is_text and (isinstance(task, HuggingFaceTask) or is_adapter(model))):
         try:
             shared.calls = shared.calls or _collect_calls(task, model, load_call(files.example))
-            export_traced(model, deepcopy(shared.calls), folder, logged, interface)  # a model may modify its inputs
+            calls = deepcopy(shared.calls)  # a model may modify its inputs
+            export_traced(model, calls, folder, logged, interface, shared.traced)
         except Exception:
             if not (is_text or is_media):
                 raise

@@ -22,7 +22,14 @@ from ripieno.orchestrator.tracking.unity_catalog_rules import ARRAY_SCHEMA
 from ripieno.trainers.model_interface import ModelInterface, flatten_names
 from ripieno.trainers.standalone_predictor import GRAPH_FILE, PREPARED, describe_raw_array
 from ripieno.trainers.tasks.example_model_inputs import Call
-from ripieno.trainers.weights.exported_model import PREDICTOR, copy_predictor, find_dynamic, save_interface, save_traced
+from ripieno.trainers.weights.exported_model import (
+    PREDICTOR,
+    Traced,
+    copy_predictor,
+    find_dynamic,
+    save_interface,
+    save_traced,
+)
 
 FLAVOR, DATA = "pytorch", "data"
 REQUIREMENTS, VIRTUALENV, CONDA = "requirements.txt", "python_env.yaml", "conda.yaml"
@@ -35,6 +42,7 @@ def export_traced(
     folder: Path,
     logged: LoggedModel,
     interface: ModelInterface | None = None,
+    traced: list[Traced] | None = None,
 ) -> None:
     """Write the model in MLflow's layout, load it again, and check it on all `calls` and on a single sample.
 
@@ -48,7 +56,7 @@ def export_traced(
     all installed packages.
     """
     (folder / DATA).mkdir(parents=True)
-    call, dynamic, results = save_traced(model, calls, folder / DATA / GRAPH_FILE)
+    call, dynamic, results = save_traced(model, calls, folder / DATA / GRAPH_FILE, traced)
     inputs, outputs = Schema(list(_make_specs(dict(call.tensors()), dynamic))), results[0]
     mlmodel = describe_model(logged, ModelSignature(inputs, _make_output_schema(results)))
     mlmodel.model_size_bytes = (folder / DATA / GRAPH_FILE).stat().st_size

@@ -36,6 +36,22 @@ class Collating(Task):
         return default_collate(samples)
 
 
+class Folded(nn.Linear):
+    """It keeps a number from its weights for evaluation."""
+
+    def train(self, mode=True):
+        self.shift = 0.0 if mode else float(self.bias.detach().sum())
+        return super().train(mode)
+
+    def forward(self, inputs):
+        return super().forward(inputs) + self.shift
+
+
+class Folding(Collating):
+    def model(self):
+        return Folded(3, 3).train()
+
+
 def count_calls(monkeypatch, owner, name):
     calls, function = [], getattr(owner, name)
     monkeypatch.setattr(owner, name, lambda *args, **kwargs: calls.append(1) or function(*args, **kwargs))
@@ -84,12 +100,23 @@ def test_a_text_models_tokenizer_is_loaded_once_and_one_export_is_checked(tmp_pa
 
 
 @pytest.mark.parametrize("space", [RATES, {"model.width": {"choice": [2, 5, 7]}}], ids=["rates", "widths"])
-def test_the_data_of_a_traced_model_is_loaded_once_for_each_architecture(tmp_path, monkeypatch, space):
+def test_data_is_loaded_and_a_model_is_traced_once_for_each_architecture(tmp_path, monkeypatch, space):
     monkeypatch.chdir(tmp_path)
     models = search(f"{__name__}:Collating", space)
     loads = count_calls(monkeypatch, flavor_selection, "_collect_calls")
+    traces = count_calls(monkeypatch, torch.export, "export")
     folders = export_all(models)
-    assert len(loads) == (1 if space is RATES else TRIALS)
+    assert len(loads) == len(traces) == (1 if space is RATES else TRIALS)
+    require_own_outputs(models, folders)
+
+
+def test_a_constant_that_follows_the_weights_is_traced_again(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    models = search(f"{__name__}:Folding", RATES)
+    require_own_outputs(models, export_all(models))
+
+
+def require_own_outputs(models, folders):
     inputs = torch.linspace(-1, 1, 15).view(5, 3)
     for files, folder in zip(models, folders, strict=True):
         found = mlflow.pyfunc.load_model(str(folder)).predict(inputs.numpy())

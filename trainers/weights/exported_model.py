@@ -24,6 +24,9 @@ from ripieno.trainers.tasks.example_model_inputs import Call
 PREDICTOR = "ripieno_predictor"
 """The module name of the copy of `standalone_predictor`."""
 
+type Traced = tuple[torch.export.ExportedProgram, nn.Module]
+"""A program, and its module, which shares its weights."""
+
 
 def save_interface(
     interface: ModelInterface, folder: Path, array_dtype: str = "", array_shape: Sequence[int] = ()
@@ -48,26 +51,49 @@ def copy_predictor(folder: Path) -> None:
     shutil.copyfile(standalone_predictor.__file__, folder / f"{PREDICTOR}.py")
 
 
-def save_traced(model: nn.Module, calls: Sequence[Call], file: Path) -> tuple[Call, dict[str, set[int]], list[Any]]:
+def save_traced(
+    model: nn.Module, calls: Sequence[Call], file: Path, traced: list[Traced] | None = None
+) -> tuple[Call, dict[str, set[int]], list[Any]]:
     """Save the model with `torch.export`, load it again, and check it on all `calls` and on a single sample.
 
+    Args:
+        traced: Shared by models that differ only in their weights. It keeps the first one's program. The others copy
+            their weights into that, and are traced only if it then gives other outputs than they do.
     Returns:
         The traced call, the dynamic dimensions of its tensors, and the outputs of all calls.
     """
     # Use the largest example, because the export treats a dimension of size 1 as static.
     call = max(calls, key=lambda example: sum(tensor.numel() for _, tensor in example.tensors()))
     dynamic = find_dynamic([dict(example.tensors()) for example in calls], tokens=True)
+    if traced:
+        with suppress(AssertionError, KeyError, RuntimeError):
+            program, module = traced.pop()
+            state = model.state_dict()
+            for name, tensor in program.state_dict.items():
+                tensor.detach().copy_(state[name])
+            results = _require_same_outputs(module, model, calls, call)
+            torch.export.save(program, file)
+            traced.append((program, module))
+            return call, dynamic, results
     torch.export.save(_trace(model, call, dynamic), file)
-    loaded = torch.export.load(file).module()
+    program = torch.export.load(file)
+    results = _require_same_outputs(module := program.module(), model, calls, call)
+    if traced is not None:
+        traced.append((program, module))
+    return call, dynamic, results
+
+
+def _require_same_outputs(exported: nn.Module, model: nn.Module, calls: Sequence[Call], largest: Call) -> list[Any]:
+    """Return the model's outputs for the calls. Raises AssertionError."""
     results = [_run(model, example) for example in calls]
     checks = list(zip(calls, results, strict=True))
     with suppress(Exception):  # the first dimension need not be the batch
-        single = Call(*tree_map_only(Tensor, lambda x: x[:1] if x.dim() else x, (call.args, dict(call.kwargs))))
+        single = Call(*tree_map_only(Tensor, lambda x: x[:1] if x.dim() else x, (largest.args, dict(largest.kwargs))))
         checks.append((single, _run(model, single)))
     for example, expected in checks:
-        actual = _run(loaded, example)
+        actual = _run(exported, example)
         torch.testing.assert_close(tree_leaves(actual), tree_leaves(expected), rtol=1e-3, atol=1e-4, equal_nan=True)
-    return call, dynamic, results
+    return results
 
 
 def _run(model: nn.Module, call: Call) -> Any:
