@@ -41,6 +41,12 @@ EXTRA_WORK = (  # one more pass over float32 parameters would add 4 bytes
     ("float32 all-reduce", "collectives", "collectives", 7),
     ("float32 all-reduce", "peak, B/parameter", "peak bytes per parameter", 6),
 )
+FIXED_COSTS = (  # half of each ratio at commit 03c58455b
+    ("ripieno run", "search", 2.37),
+    ("ripieno run", "federate", 1.64),
+    ("ripieno.run()", "federate", 2.42),
+    ("ripieno submit --local", "federate", 2.97),
+)
 
 
 def divide(column: str, key: str, ours: str, theirs: str, where: Mapping[str, object] | None = None) -> Figure:
@@ -203,6 +209,8 @@ GOALS = (
           divide("first round, s", "system", "ripieno submit, warm cluster", "Ray Train, warm cluster"), "≤", 0.333),
     Check("start_up", "Seconds that a GPU is idle between two queued commands", select("idle, s"), "≤", 3),
     Check("csv_reading", "CPU time of reading a CSV file of 100 MB, over pyarrow's", select("ratio", MB=100), "≤", 2),
+    *(Check("start_up", f"Fixed CPU time of `{verb}` through `{command}`, over a plain loop's",
+            select("over plain", command=command, verb=verb), "≤", limit) for command, verb, limit in FIXED_COSTS),
     Check("data_loading", "Steps/s with slow reads, over a DataLoader loop's", select("ratio"), "≥", 0.95),
     Check("tracking", "Steps/s with MLflow, over those without", select("on / off"), "≥", 0.97),
     Check("backup_workers", "The default quorum with unequal batches: samples/s over `full`'s",

@@ -352,6 +352,10 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "backlog": Table(
         "start_up --part backlog", "start_up_backlog", {"MLflow": "MLflow", "Idle, s": with_range("idle, s")},
     ),
+    "fixed_cost": Table(
+        "start_up --part cpu --quick", "start_up_cpu",
+        {"Command": "command", "Verb": "verb", "CPU time, s": "CPU, s", "Over the plain loop": "over plain"},
+    ),
     "code_copy": Table(
         "start_up --part code", "start_up_code",
         {"Copied by": "copied by", "Time per run, s": with_range("copy, s"), "Disk space, in copies": "copies"},
