@@ -8,6 +8,7 @@ from torch.nn.utils import parameters_to_vector
 
 from ripieno import Split
 from ripieno.huggingface import HuggingFaceTask
+from ripieno.orchestrator.spec import Spec
 from ripieno.trainers import Context, load_task, run_kind
 from ripieno.trainers.model_execution_options import ComputeOptions, RebatchOptions
 from ripieno.trainers.operations.batch_inference import PredictRowsParams, _Source
@@ -38,6 +39,13 @@ class Tickets(HuggingFaceTask):
         return [{"text": " ".join(random.choices(WORDS, k=length)), "label": length % 2} for length in lengths]
 
 
+class TopBlock(Tickets):
+    """Its five frozen blocks are cached."""
+
+    adapter = peft.LoraConfig(task_type="SEQ_CLS", r=4, layers_to_transform=[5])
+    longest = 250
+
+
 class Stories(Tickets):
     checkpoint = "distilbert/distilgpt2"
     head = "AutoModelForCausalLM"
@@ -55,9 +63,10 @@ def make_context(task, **options):
     return Context(load_task(f"{__name__}:{task.__name__}", compute=ComputeOptions(**options)), seed=0)
 
 
-@pytest.mark.parametrize("task_class", [Tickets, Stories])
+@pytest.mark.parametrize("task_class", [Tickets, TopBlock, Stories])
 def test_a_trial_has_the_weights_and_loss_of_a_plain_loop(task_class):
-    context = make_context(task_class, rebatch=RebatchOptions())
+    spec = Spec.model_validate({"task": "a:B", "search": {"workers": 1, "space": {"optimizer.lr": {"log": [0.1, 1]}}}})
+    context = make_context(task_class, rebatch=spec.compute.rebatch, frozen_cache=spec.compute.frozen_cache)
     params = {"number": 0, "seed": 0, "start": 0, "end": 1, "batch_size": 16, "validation": 0, "model": {}}
     outputs, metrics = run_kind("trial", {}, params | {"optimizer": {"name": "sgd", "lr": 0.5}}, context)
     assert [isinstance(choice, str) for choice in context.cuts.choices.values()] == [False, False], context.cuts.choices

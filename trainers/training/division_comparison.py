@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from copy import deepcopy
@@ -28,6 +28,8 @@ GRADIENT_TOLERANCE = 0.1
 """Even in 32 bits, a batch's shape changes the gradient of some pretrained models, such as Pythia, by a few percent."""
 
 WEIGHT_TOLERANCE = 1e-4
+_TABLES = frozenset({dict, OrderedDict})
+_SCALARS = frozenset({bool, int, float, str, type(None)})
 
 Means: TypeAlias = Mapping[str, tuple[Tensor | float, Tensor | float]]
 """A batch's losses or metrics by name, each with the weight that its task gives the batch."""
@@ -301,12 +303,19 @@ def _fork_rngs(model: nn.Module) -> AbstractContextManager[None]:
 def restore_attributes(owners: Sequence[object]) -> Iterator[None]:
     """Undo changes to the objects' attributes, to the lists and dicts in them, and to their buffers."""
     with ExitStack() as undo:
+        empty: list[dict[Any, Any]] = []  # a module has a dozen for its hooks, so a callback for each would be slow
+        undo.callback(_clear_tables, empty)
         for owner in owners:
-            _keep_content(vars(owner), undo, depth=4)
+            _keep_content(vars(owner), undo, empty, depth=4)
         yield
 
 
-def _keep_content(value: Any, undo: ExitStack, depth: int) -> None:
+def _clear_tables(tables: Sequence[dict[Any, Any]]) -> None:
+    for table in tables:
+        table.clear()
+
+
+def _keep_content(value: Any, undo: ExitStack, empty: list[dict[Any, Any]], depth: int) -> None:
     if type(value) is Tensor and value.is_leaf and not value.requires_grad:
         is_writable = value.layout == torch.strided and value.is_contiguous() and not value.is_inference()
         if is_writable and value.numel() <= MAX_COPIED_ELEMENTS:
@@ -319,11 +328,18 @@ def _keep_content(value: Any, undo: ExitStack, depth: int) -> None:
     elif isinstance(value, list) and depth:
         undo.callback(value.__setitem__, slice(None), list(value))
     elif isinstance(value, dict) and type(value).__module__ in ("builtins", "collections") and depth:
-        kept = {key: item for key, item in value.items() if not isinstance(item, nn.Parameter)}
-        if len(kept) == len(value):  # sharding swaps a module's parameters, which is its own business
-            undo.callback(_replace_items, value, kept)
-        for item in kept.values():
-            _keep_content(item, undo, depth - 1)
+        has_parameters = False
+        for item in value.values():
+            if type(item) in _TABLES and not item and depth > 1:
+                empty.append(item)
+            elif type(item) in _SCALARS:
+                continue
+            elif isinstance(item, nn.Parameter):
+                has_parameters = True
+            else:
+                _keep_content(item, undo, empty, depth - 1)
+        if not has_parameters:  # sharding swaps a module's parameters, which is its own business
+            undo.callback(_replace_items, value, dict(value))
 
 
 def _replace_items(target: dict[Any, Any], items: dict[Any, Any]) -> None:
