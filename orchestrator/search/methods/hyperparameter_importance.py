@@ -35,6 +35,8 @@ def compute_importances(space: Space, history: Sequence[TrialRecord]) -> Mapping
     scored = [record for record in history if record.score is not None]
     if not space.parameters or len(scored) < MIN_TRIALS or len({record.score for record in scored}) == 1:
         return {}
+    if len(space.parameters) == 1:  # fANOVA would import scikit-learn, which takes two seconds
+        return {space.parameters[0].name: Importance(1.0, 1.0)}
     best = _evaluate_importances(optuna.importance.PedAnovaImportanceEvaluator(), space, scored)
     positions = {parameter.name: _list_positions(parameter, scored) for parameter in space.parameters}
     overall = _evaluate_importances(
