@@ -68,8 +68,9 @@ def list_refusals(context, model=None):
 @pytest.fixture
 def computed(monkeypatch):
     """The number of samples in each pass that has really run the frozen blocks for the cache."""
-    sizes, record = [], FrozenBlocks.record
-    monkeypatch.setattr(FrozenBlocks, "record", lambda *given: sizes.append(len(given[2][0])) or record(*given))
+    sizes = []
+    for run in (FrozenBlocks.record, FrozenBlocks.repeat):
+        monkeypatch.setattr(FrozenBlocks, run.__name__, lambda *all_, run=run: sizes.append(len(all_[2][0])) or run(*all_))
     return sizes
 
 

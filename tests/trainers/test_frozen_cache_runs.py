@@ -45,6 +45,35 @@ def test_a_run_has_the_plain_result_and_replays_exactly(tmp_path, skipped, verb,
     require_replay(cached)
 
 
+VARIED = {"task_args.scale": {"choice": [1.0, 2.0]}}
+OPTIONS = {
+    "task_args": ("search", {"space": VARIED}, {}),
+    "folds": ("search", {"folds": 2}, {}),
+    "learned_step": ("federate", {"aggregation": "learned_step"}, {}),
+    "personal": ("federate", {"personal": ["head.bias"]}, {}),
+    "flipped labels": ("federate", {}, {"inject": {"malicious": {"share": 0.5}}}),
+    "sparse": ("train", {}, {"sparse": {"density": 0.5, "every": 2}}),
+    "loader processes": ("train", {}, {"loader": {"num_workers": 1}}),
+    "single samples": ("train", {"micro_batch_size": 1}, {}),
+    "local steps": ("train", {"local_steps": 2}, {}),
+    "bfloat16": ("train", {"precision": "bfloat16"}, {"evaluation_precision": "bfloat16"}),
+    "float16": ("train", {"precision": "float16"}, {}),
+}
+
+
+@pytest.mark.usefixtures("accepts_chance")
+@pytest.mark.parametrize("name", [*[*OPTIONS][:3], *soak_only(*[*OPTIONS][3:])])
+def test_an_option_has_the_plain_result_and_replays_exactly(tmp_path, skipped, name):  # noqa: F811
+    verb, section, options = OPTIONS[name]
+    task = {"task": "tests.support.frozen_user_tasks:Program", "task_args": {"kind": "Tokens" if verb == "train" else "Probe", "held_out": 32}}
+    spec = {**make_spec(tmp_path, verb), **task, verb: {**VERBS[verb], **section}, **options}
+    plain, cached = (start(check({**spec, "cache_frozen": on}), open_pool=open_inline_pool) for on in (False, True))
+    assert len(skipped) > 12
+    tolerance = 1e-2 if "precision" in section else 1e-5
+    torch.testing.assert_close(load_file(cached.model_file), load_file(plain.model_file), rtol=0, atol=tolerance)
+    require_replay(cached)
+
+
 @pytest.mark.usefixtures("accepts_chance")
 def test_worker_processes_replay_exactly_and_leave_no_store(tmp_path):
     before = set(Path(tempfile.gettempdir()).glob("*/frozen-outputs.db"))

@@ -36,7 +36,7 @@ def forbid_assignments(task: Task, module: nn.Module) -> Iterator[None]:
     finally:
         for table, name, parameter in parameters:  # `functional_call` does not restore a layer that has two names
             table[name] = parameter
-        changed = [owner for owner, container, before in saved if _restore(container, before)]
+        changed = [owner for owner, container, before in saved if restore_entries(container, before)]
     if changed:
         raise NotVectorizable(f"the forward pass changes an attribute of {type(changed[0]).__name__}")
 
@@ -47,7 +47,7 @@ def _list_containers(owner: object) -> list[Any]:
     return [vars(owner), *(container for container in containers if len(container) <= MAX_ENTRIES)]
 
 
-def _restore(container: Any, before: Any) -> bool:
+def restore_entries(container: Any, before: Any) -> bool:
     """Give the container its earlier entries. Return whether they had changed."""
     is_dict = isinstance(container, dict)
     now, then = (container.values(), before.values()) if is_dict else (container, before)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
+from itertools import count
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -21,7 +22,6 @@ from ripieno._shared.run_logging.scope import mute_logging
 from ripieno.trainers.data.batch_collation import load_samples, move_batch
 from ripieno.trainers.data.dataset_comparison import encode_content
 from ripieno.trainers.data.sharded_dataset import count_random_access
-from ripieno.trainers.errors import NotVectorizable
 from ripieno.trainers.rng_seeding import save_rngs, seed_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.training.batch_inspection import list_shapes
@@ -30,7 +30,7 @@ from ripieno.trainers.training.frozen_cache.block_calls import FrozenBlocks, Tra
 from ripieno.trainers.training.frozen_cache.block_search import RANDOM_INPUTS, Found, find_blocks
 from ripieno.trainers.training.frozen_cache.operator_traces import PRIVATE_GENERATOR, Unshared
 from ripieno.trainers.training.frozen_cache.sample_rows import NO_ROWS, RowLayout
-from ripieno.trainers.training.vmap_side_effects import forbid_assignments
+from ripieno.trainers.training.frozen_cache.saved_state import SavedState
 
 if TYPE_CHECKING:
     from ripieno.trainers.training.worker_context import Context
@@ -43,6 +43,9 @@ PRODUCTS_PER_STEP = {False: 5e5, True: 7e7}
 
 PRODUCTS_PER_WEIGHT = 12
 """The multiplications that take as long as reading a weight, which a single sample does for itself alone."""
+
+MAX_CALLS = 8
+"""More calls in one pass suggest that their inputs follow from the model's outputs, so they would never recur."""
 
 TRAINING_SHARE = 0.75  # of the budget
 GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
@@ -104,8 +107,11 @@ def admit(context: Context, model: nn.Module, split: Split, sized: SizedCompute,
     costs = None if costs is None else costs[indices]
     audit = Audit(context, model, found.blocks, compute, batch, costs)
     tested: list[tuple[RowLayout | None, list[Tensor], Trace]] = []
+    calls = count()
 
     def test_first_call(inputs: list[Tensor], outputs: list[Tensor]) -> None:
+        if next(calls) == MAX_CALLS:
+            raise Unshared(f"one pass calls them more than {MAX_CALLS} times, as in a rollout")
         if not tested:
             rows = _find_rows(found.blocks, inputs, costs, ragged) if by_row else None
             tested.append(_test_alone(audit, rows, inputs, outputs))
@@ -114,7 +120,9 @@ def admit(context: Context, model: nn.Module, split: Split, sized: SizedCompute,
     rows, example, trace = tested[0]
     if read := [name for name in trace.held if name in changed]:
         raise Unshared(f"they read the buffer {read[0]}, which changes")
-    audit.require_same_result(rows, EXACT if torch.are_deterministic_algorithms_enabled() else audit.tolerance)
+    tolerance = EXACT if torch.are_deterministic_algorithms_enabled() else audit.tolerance
+    for is_noisy in (False, True) if rows and rows.padded else (False,):
+        audit.require_same_result(rows, tolerance, is_noisy=is_noisy)
     return Admitted(found.blocks, rows, example, trace, size, found.products / found.all_products, size_bytes)
 
 
@@ -135,11 +143,10 @@ def _test_alone(
     lengths = rows.find_lengths(inputs, audit.costs) if rows else [0]
     shortest, *_, longest = sorted(range(max(len(lengths), 2)), key=lambda row: lengths[row % len(lengths)])
     example = rows.select_row(inputs, shortest, lengths[shortest]) if rows else inputs
-    try:
-        with forbid_assignments(audit.context.task, model):
-            alone, trace = blocks.record(model, example)
-    except NotVectorizable as error:
-        raise Unshared(error.args[0]) from None
+    saved = SavedState(audit.context.task, model)
+    alone, trace = blocks.record(model, example)
+    if saved.restore():
+        raise Unshared("the forward pass changes an attribute or adds a hook before they end")
     blocks.rehearse(model, list_held(model), example, trace)
     if rows is None:
         require_close(alone, outputs, audit.tolerance, "they give another output in each pass")
@@ -147,7 +154,9 @@ def _test_alone(
     rows = rows.with_outputs(outputs, alone)
     if any(output.shape[:1] != (len(lengths),) for output in outputs):
         raise Unshared(NO_ROWS)
-    other, _ = blocks.record(model, rows.select_row(inputs, longest, lengths[longest]))
+    other, other_trace = blocks.record(model, rows.select_row(inputs, longest, lengths[longest]))
+    if trace.reads_table or other_trace.reads_table:  # a replay would round differently if earlier passes make it
+        raise Unshared("they read a tensor that is neither a parameter nor a buffer. Use register_buffer")
     for row, own in ((shortest, alone), (longest, other)):
         require_close(own, rows.select_outputs(outputs, row, lengths[row]), audit.tolerance, BATCH_DEPENDENT)
     return rows, example, trace

@@ -18,6 +18,7 @@ from ripieno.trainers.training.division_comparison import restore_attributes
 from ripieno.trainers.training.frozen_cache.block_calls import FrozenBlocks
 from ripieno.trainers.training.frozen_cache.operator_traces import Unshared
 from ripieno.trainers.training.frozen_cache.sample_rows import RowLayout
+from ripieno.trainers.training.frozen_cache.saved_state import SavedState
 
 if TYPE_CHECKING:
     from ripieno.trainers.training.worker_context import Context
@@ -26,6 +27,9 @@ EXACT, TF32, COARSE = 1e-4, 5e-3, 3e-2
 """The relative errors that rounding explains: with 32 bits, on an accelerator, and with 16 bits."""
 
 BATCH_DEPENDENT = "a sample's output depends on the rest of its batch or on its padding"
+
+NOISE = 30.0
+"""The size of the values that replace padding in a test. They must outweigh real ones, and fit in 16 bits."""
 
 type Compute = Callable[[Any], Any]
 
@@ -41,8 +45,12 @@ class Inconclusive(Unshared):
 @contextmanager
 def isolate(context: Context, model: nn.Module) -> Iterator[None]:
     """Seed the RNGs, and undo the block's changes to them, to the model and to the task."""
-    with seed_rngs(0, context.device), restore_attributes([*model.modules(), context.task]), mute_logging():
-        yield
+    saved = SavedState(context.task, model, (parameter for parameter in model.parameters() if parameter.requires_grad))
+    try:
+        with seed_rngs(0, context.device), restore_attributes([*model.modules(), context.task]), mute_logging():
+            yield
+    finally:
+        saved.restore()
 
 
 def require_close(got: Sequence[Tensor], plain: Sequence[Tensor], tolerance: float, why: str) -> None:
@@ -56,6 +64,11 @@ def require_close(got: Sequence[Tensor], plain: Sequence[Tensor], tolerance: flo
             continue
         if not (other.is_floating_point() and (first - other).float().norm() <= tolerance * other.float().norm()):
             raise Differs(why)
+
+
+def _disturb_padding(joined: Tensor, plain: Tensor) -> Tensor:
+    noise = NOISE * torch.arange(joined.numel(), device=joined.device).sin().view_as(joined)
+    return joined.where(joined == plain, noise.to(joined.dtype)) if joined.is_floating_point() else joined
 
 
 @dataclass(slots=True)
@@ -104,8 +117,12 @@ class Audit:
         self._result = [*values, *buffers.values()]
         return {name for name, before in self.model.named_buffers() if not torch.equal(before, buffers[name])}
 
-    def require_same_result(self, rows: RowLayout | None, tolerance: float) -> None:
-        """Skip the blocks, and use their plain outputs with zeros as padding. Compare result, gradient and buffers."""
+    def require_same_result(self, rows: RowLayout | None, tolerance: float, *, is_noisy: bool = False) -> None:
+        """Skip the blocks, and use their plain outputs with zeros as padding. Compare result, gradient and buffers.
+
+        Args:
+            is_noisy: Pad with large values, which reveal a use of the padding that is slight or rare, as in a maximum.
+        """
         remaining = iter(self._outputs)
 
         def call_owner(inputs: list[Tensor]) -> Any:
@@ -113,7 +130,8 @@ class Audit:
             if rows is not None:
                 lengths = rows.find_lengths(inputs, self.costs)
                 parts = [rows.select_outputs(outputs, row, length) for row, length in enumerate(lengths)]
-                outputs = rows.join_rows(inputs, parts, lengths)
+                joined = rows.join_rows(inputs, parts, lengths)
+                outputs = [*map(_disturb_padding, joined, outputs)] if is_noisy else joined
             return self.blocks.run_with(self.model, inputs, outputs)
 
         values, buffers = self._run(call_owner)

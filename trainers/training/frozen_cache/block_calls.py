@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import re
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -17,10 +18,11 @@ from torch import Tensor, nn
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
 
 from ripieno.trainers.rng_seeding import save_rngs
-from ripieno.trainers.training.frozen_cache.operator_traces import CONSTANTS, Recorder, Rehearsal, Unshared
+from ripieno.trainers.training.frozen_cache.operator_traces import CONSTANTS, Recorder, Rehearsal, Repetition, Unshared
 
 MASK = "attention_mask"
 REORDERED = "they are not called in the same order in every pass"
+SIZES = re.compile(r"(?<![\w.#])(-?\d+|[0-9a-f]{64})(?![\w.])")  # integers, and the hashes of tensors made from arrays
 
 
 class Tree(NamedTuple):
@@ -43,12 +45,21 @@ class Tree(NamedTuple):
 
 
 class Trace(NamedTuple):
-    """All that decides the blocks' output, besides the values of the inputs and of the weights named in `held`."""
+    """All that decides the blocks' output, besides the values of the inputs and of the weights named in `held`.
+
+    Attributes:
+        reads_table: See `Recorder`.
+    """
 
     steps: Sequence[tuple[str, Any]]
     output: str
     digest: bytes
     held: tuple[str, ...]
+    reads_table: bool
+
+    def hash_outline(self) -> int:
+        """Return a hash of the steps without their sizes. It differs between lengths only if the code branches."""
+        return hash(SIZES.sub("", "\n".join([text for text, _ in self.steps])))
 
 
 class _Skipped(Tensor):
@@ -162,7 +173,15 @@ class FrozenBlocks:
         steps = [(step.text, step.result) for step in recorder.steps]
         digest = sha256("\n".join([*(step.text for step in recorder.steps), text]).encode()).digest()
         read = {origin.name for step in recorder.steps for origin in step.read} | set(text.split())
-        return outputs, Trace(steps, text, digest, tuple(name for name in held if name in read))
+        return outputs, Trace(steps, text, digest, tuple(name for name in held if name in read), recorder.reads_table())
+
+    def repeat(self, model: nn.Module, inputs: Sequence[Tensor], trace: Trace) -> list[Tensor]:
+        """Return the outputs of `record` sooner, for inputs whose shapes have this trace. Raises Unshared."""
+        repetition = Repetition(trace.steps)
+        outputs, _ = self._run_blocks(model, [tensor.clone() for tensor in inputs], repetition)
+        if any(repetition.remaining):
+            raise Unshared(REORDERED)
+        return outputs
 
     def rehearse(self, model: nn.Module, held: Mapping[str, Tensor], inputs: Sequence[Tensor], trace: Trace) -> None:
         """Raise Unshared unless these inputs would give this trace now. Nothing is computed."""
@@ -171,7 +190,7 @@ class FrozenBlocks:
             raise Unshared(REORDERED)
 
     def _run_blocks(
-        self, model: nn.Module, inputs: Sequence[Tensor], watch: Recorder | Rehearsal
+        self, model: nn.Module, inputs: Sequence[Tensor], watch: Recorder | Rehearsal | Repetition
     ) -> tuple[list[Tensor], str]:
         reached: list[Tensor] = []
 
@@ -189,8 +208,8 @@ class FrozenBlocks:
                 self._call_owner(model, inputs, stop_at_last)
         except _Reached:
             pass
-        text = " ".join([watch.encode(tensor, []) for tensor in reached])
-        outputs = [tensor.detach().clone() for tensor in reached] if isinstance(watch, Recorder) else []
+        text = "" if isinstance(watch, Repetition) else " ".join([watch.encode(tensor, []) for tensor in reached])
+        outputs = [] if isinstance(watch, Rehearsal) else [tensor.detach().clone() for tensor in reached]
         reached.clear()
         if save_rngs(inputs[0].device) != generators:
             raise Unshared("they draw random numbers")

@@ -84,6 +84,7 @@ class _Survey:
         self.recorder, self._device = Recorder(list_held(model), is_strict=False), device
         self._open = [root := _ModuleCall("", 0, 0, None, is_frozen=False)]
         self.root, self._generators = root, save_rngs(device)
+        self._frozen = {each for each in model.modules() if not any(one.requires_grad for one in each.parameters())}
         self.first_draw = inf, ""  # the step before which it was found, and the obstacle
 
     def add_inputs(self, part: Any) -> None:
@@ -102,8 +103,7 @@ class _Survey:
             for tensor in inputs if tree else ():
                 if tensor is kwargs.get(MASK) or recorder.find_origin(tensor) is None:
                     recorder.add_input(tensor, is_mask=tensor is kwargs.get(MASK))
-            is_frozen = not any(parameter.requires_grad for parameter in module.parameters())
-        call = _ModuleCall(name, len(self._open), len(recorder.steps), tree, is_frozen)
+        call = _ModuleCall(name, len(self._open), len(recorder.steps), tree, module in self._frozen)
         self._open[-1].inner.append(call)
         self._open.append(call)
         try:
@@ -134,6 +134,8 @@ def find_blocks(model: nn.Module, compute: Callable[[Any], Any], batch: Any, dev
             stack.enter_context(replace_forward(module, partial(survey.run_module, name, module)))
         with run_eagerly(), survey.recorder:
             compute(batch)
+    if survey.recorder.writes_parameters:
+        raise Unshared("the model or the loss modifies a parameter")
     owners = [call for call in survey.root.iter_calls() if call.arguments]
     options = [
         (owner.depth, found)

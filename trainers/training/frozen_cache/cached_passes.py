@@ -35,6 +35,7 @@ from ripieno.trainers.training.frozen_cache.audit import BATCH_DEPENDENT, Audit,
 from ripieno.trainers.training.frozen_cache.block_calls import Trace, list_held
 from ripieno.trainers.training.frozen_cache.operator_traces import Unshared, hash_tensor
 from ripieno.trainers.training.frozen_cache.output_store import OutputStore
+from ripieno.trainers.training.frozen_cache.saved_state import SavedState
 
 if TYPE_CHECKING:
     from ripieno.trainers.training.worker_context import Context
@@ -146,6 +147,7 @@ class Reuse:
     def __init__(self, admitted: Admitted, model: nn.Module) -> None:
         self.admitted, self._changing = admitted, list_self_modifying(model)
         self._traces: dict[Hashable, tuple[bytes, tuple[str, ...]]] = {}  # those that this model is known to follow
+        self._outlines: dict[Hashable, int] = {}
         self._passes, self._audited_size, self._is_refused = 0, admitted.samples, False
 
     def run(self, audit: Audit, samples: int) -> Any:
@@ -155,7 +157,7 @@ class Reuse:
         is_due = samples > self._audited_size or not self._passes % AUDIT_EVERY
         if self._is_refused or (self.admitted.rows and is_due and not self._passes_audit(audit, samples)):
             return compute(batch)
-        generators, buffers = save_rngs(context.device), [(buffer, buffer.clone()) for buffer in model.buffers()]
+        generators, saved = save_rngs(context.device), SavedState(context.task, model)
         with (
             _suppress_deviation(),
             audit.blocks.intercept(
@@ -164,8 +166,7 @@ class Reuse:
         ):
             return compute(deepcopy(batch))
         restore_rngs(generators, context.device)
-        for buffer, before in buffers:
-            buffer.data.copy_(before)
+        saved.restore()
         return compute(batch)
 
     def _passes_audit(self, audit: Audit, samples: int) -> bool:
@@ -217,8 +218,13 @@ class Reuse:
         if rows is None:
             return self._fetch_one(audit, inputs, held, hash_weights)
         lengths = rows.find_lengths(inputs, audit.costs)
-        alone = (rows.select_row(inputs, row, length) for row, length in enumerate(lengths))
-        return rows.join_rows(inputs, [self._fetch_one(audit, each, held, hash_weights) for each in alone], lengths)
+        outputs, outlines = [], set()
+        for row, length in enumerate(lengths):
+            outputs.append(self._fetch_one(audit, alone := rows.select_row(inputs, row, length), held, hash_weights))
+            outlines.add(self._outlines[_list_shapes(alone)])
+        if len(outlines) > 1:
+            raise Unshared("their code branches on the length, which padding changes")
+        return rows.join_rows(inputs, outputs, lengths)
 
     def _fetch_one(
         self,
@@ -229,7 +235,7 @@ class Reuse:
     ) -> list[Tensor]:
         """Return the stored outputs for these inputs, or compute and store them."""
         shared = audit.context.frozen_cache
-        shapes, values = tuple((each.shape, each.dtype) for each in inputs), b"".join(map(hash_tensor, inputs))
+        shapes, values = _list_shapes(inputs), b"".join(map(hash_tensor, inputs))
 
         def make_key(digest: bytes, names: tuple[str, ...]) -> bytes:
             return sha256(digest + hash_weights(names) + values).digest()
@@ -237,15 +243,29 @@ class Reuse:
         if shapes not in self._traces and (trace := shared.traces.get(shapes)):
             with suppress(Unshared):  # it is another model's
                 audit.blocks.rehearse(audit.model, held, inputs, trace)
-                self._traces[shapes] = trace.digest, trace.held
+                self._follow(shapes, trace)
         if shapes in self._traces and (stored := shared.store.read(make_key(*self._traces[shapes]))) is not None:
             return [tensor.to(audit.context.device) for tensor in stored]
+        if (trace := shared.traces.get(shapes)) and self._traces.get(shapes) == (trace.digest, trace.held):
+            with suppress(Unshared):  # a mask with holes takes another path
+                outputs = audit.blocks.repeat(audit.model, inputs, trace)
+                shared.store.write(make_key(trace.digest, trace.held), outputs)
+                return outputs
         outputs, trace = audit.blocks.record(audit.model, inputs)
-        self._traces[shapes], shared.traces[shapes] = (trace.digest, trace.held), trace
+        self._follow(shapes, trace)
+        shared.traces[shapes] = trace
         if len(shared.traces) > MAX_TRACES:
             del shared.traces[next(iter(shared.traces))]
         shared.store.write(make_key(trace.digest, trace.held), outputs)
         return outputs
+
+    def _follow(self, shapes: Hashable, trace: Trace) -> None:
+        if self._traces.get(shapes) != (trace.digest, trace.held):
+            self._traces[shapes], self._outlines[shapes] = (trace.digest, trace.held), trace.hash_outline()
+
+
+def _list_shapes(inputs: list[Tensor]) -> Hashable:
+    return tuple((each.shape, each.dtype) for each in inputs)
 
 
 def _start_loss(context: Context, model: nn.Module, precision: Precision, size: int, batch: Any) -> tuple[Any, Scalar]:

@@ -22,11 +22,17 @@ CONSTANTS = (
     *(NoneType, EllipsisType, int, float, complex, str, np.generic),
     *(torch.dtype, torch.device, torch.layout, torch.memory_format),
 )
+_COMMON_CONSTANTS = frozenset((NoneType, bool, int, float, str))
 METADATA = frozenset((
     "__get__", "__len__", "__hash__", "size", "dim", "ndimension", "numel", "nelement", "stride", "storage_offset",
     "element_size", "is_contiguous", "is_floating_point", "is_complex", "get_device", "type", "result_type",
 ))  # fmt: skip
 """The operators that give Python something about a tensor, but none of its values."""
+
+SETTERS = frozenset(("__set__", "requires_grad_"))
+
+MAX_CONSTANT_ELEMENTS = 4
+"""An unregistered tensor with more, unlike a scalar or a mean color, may be a table that earlier passes have built."""
 
 PRIVATE_GENERATOR = "the model draws from a generator of its own"
 
@@ -49,6 +55,9 @@ class Origin(NamedTuple):
     has_data: bool = False
     has_weights: bool = False
     size_bytes: int = 0
+
+
+_UNREGISTERED = Origin("a tensor")
 
 
 class Step(NamedTuple):
@@ -113,16 +122,18 @@ class _Watch(TorchFunctionMode):
 
     def encode(self, value: Any, read: list[Tensor]) -> str:
         """Return a value as text, and add its tensors to `read`. "?" stands for a value of an unknown type."""
-        if isinstance(value, Tensor):
+        if (kind := type(value)) in _COMMON_CONSTANTS:
+            return repr(value)
+        if kind is not tuple and isinstance(value, Tensor):
             read.append(value)
             origin = self.find_origin(value)
             return origin.name if origin else hash_tensor(value).hex()
+        if isinstance(value, (tuple, list)):
+            return f"{kind.__name__}({','.join([self.encode(item, read) for item in value])})"
+        if isinstance(value, dict):
+            return ",".join([f"{name!r}={self.encode(item, read)}" for name, item in value.items()]).join("{}")
         if isinstance(value, CONSTANTS):
             return repr(value)
-        if isinstance(value, list | tuple):
-            return f"{type(value).__name__}({','.join([self.encode(item, read) for item in value])})"
-        if isinstance(value, dict):
-            return self.encode([*value.items()], read) if value else ""
         if isinstance(value, slice):
             return f"slice {self.encode((value.start, value.stop, value.step), read)}"
         if isinstance(value, torch.Generator):  # before the draw, which could not be undone
@@ -130,9 +141,11 @@ class _Watch(TorchFunctionMode):
         return hash_tensor(torch.tensor(value)).hex() if isinstance(value, np.ndarray) else "?"
 
     def _describe(self, func: Callable[..., Any], args: Any, kwargs: Any, read: list[Tensor]) -> str:
-        text = f"{_name_operator(func)} {self.encode(args, read)} {self.encode(kwargs, read)}"
-        kinds = (kind for kind in ("cpu", "cuda") if torch.is_autocast_enabled(kind))
-        return text + "".join([f" {kind} {torch.get_autocast_dtype(kind)}" for kind in kinds])
+        text = f"{_name_operator(func)} {self.encode(args, read)} {self.encode(kwargs, read) if kwargs else ''}"
+        for kind in ("cpu", "cuda"):
+            if torch.is_autocast_enabled(kind):
+                text += f" {kind} {torch.get_autocast_dtype(kind)}"
+        return text
 
     def _add(self, tensor: Tensor, step: int, **traits: Any) -> None:
         self._count += 1
@@ -146,14 +159,22 @@ class Recorder(_Watch):
         is_strict: Raise Unshared at the first obstacle.
     Attributes:
         reads_state: Python has read the value of a weight, so the trace may change as the weights do.
+        writes_parameters: An operator has changed a parameter's values.
     """
 
     def __init__(self, held: Mapping[str, Tensor], *, is_strict: bool) -> None:
         super().__init__(held)
         self.steps: list[Step] = []
-        self.reads_state = self._is_paused = False
+        self.reads_state = self.writes_parameters = self._is_paused = False
         self._is_strict = is_strict
         self._constant = {_locate(tensor) for tensor in held.values()}
+        self._parameters = [tensor for tensor in held.values() if isinstance(tensor, nn.Parameter)]
+        self._trained = {id(tensor) for tensor in self._parameters if tensor.requires_grad}  # a pass may switch that off
+        self._unregistered: list[ref[Tensor]] = []
+
+    def reads_table(self) -> bool:
+        """Return whether the pass has read a tensor that outlives it, other than its inputs and the model's state."""
+        return any((tensor := alive()) is not None and tensor.numel() > MAX_CONSTANT_ELEMENTS for alive in self._unregistered)
 
     def add_input(self, tensor: Tensor, *, is_mask: bool = False) -> None:
         super().add_input(tensor, is_mask=is_mask)
@@ -174,18 +195,24 @@ class Recorder(_Watch):
         read: list[Tensor] = []
         text, versions = self._describe(func, args, kwargs or {}, read), [*map(_get_version, read)]
         result = func(*args, **(kwargs or {}))
-        origins = [self.find_origin(tensor) or Origin("a tensor") for tensor in read]
+        origins = [self.find_origin(tensor) or _UNREGISTERED for tensor in read]
         traits = {trait: any(getattr(each, trait) for each in origins) for trait in ("has_data", "has_weights")}
         made: list[Tensor] = []
         described = self._describe_result(result, read, made, traits)
         obstacle, name = "", func.__name__
         for tensor, origin, version in zip(read, origins, versions, strict=True):
-            if _get_version(tensor) != version:
+            if origin is _UNREGISTERED:
+                self._unregistered.append(ref(tensor))
+            if name in SETTERS and origin.step < 0:
+                obstacle = f"they modify {_name_tensor(origin)}"
+                self.writes_parameters |= isinstance(tensor, nn.Parameter) and ".data." in _name_operator(func)
+            elif _get_version(tensor) != version:
                 if origin.step < 0 or _locate(tensor) in self._constant:
                     obstacle = f"they modify {_name_tensor(origin)}"
+                    self.writes_parameters |= _locate(tensor) in map(_locate, self._parameters)
                 else:
                     self._origins[id(tensor)] = ref(tensor), origin._replace(**traits)  # type: ignore[arg-type]
-            if tensor.requires_grad and (name not in METADATA or made):
+            if (tensor.requires_grad or id(tensor) in self._trained) and (name not in METADATA or made):
                 obstacle = f"they read {_name_tensor(origin)}, which has a gradient"
         if name not in METADATA and result is not None and not _has_tensor(result) and any(traits.values()):
             self.reads_state |= not traits["has_data"]
@@ -247,6 +274,19 @@ class Rehearsal(_Watch):
         if isinstance(described, list | tuple):
             return type(described)([self._imitate(item, read) for item in described])
         return described
+
+
+class Repetition(_Watch):
+    """Runs a pass whose constants a `Rehearsal` has checked. Raises Unshared where it calls another operator."""
+
+    def __init__(self, steps: Iterable[tuple[str, Any]]) -> None:
+        super().__init__({})
+        self.remaining = iter(steps)
+
+    def __torch_function__(self, func: Any, types: object, args: Any = (), kwargs: Any = None) -> Any:
+        if not next(self.remaining, ("",))[0].startswith(f"{_name_operator(func)} "):
+            raise Unshared("their operators change from sample to sample")
+        return func(*args, **(kwargs or {}))
 
 
 @cache

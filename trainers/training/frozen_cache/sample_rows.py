@@ -21,12 +21,14 @@ class RowLayout:
         batched: The positions of the inputs with a row for each sample.
         padded: Of those, the ones with padding at the end of their second dimension.
         mask: The position of the attention mask. Without one, `Task.sample_costs` has the lengths.
+        fills: By position, the padding of those inputs that have the same one throughout the example.
         token_axes: For each output, the dimensions with padding.
     """
 
     batched: tuple[int, ...]
     padded: tuple[int, ...] = ()
     mask: int | None = None
+    fills: tuple[tuple[int, Tensor], ...] = ()
     token_axes: tuple[tuple[int, ...], ...] = ()
 
     @classmethod
@@ -42,9 +44,11 @@ class RowLayout:
             return cls(batched)
         padded = cls(batched, tuple(n for n in batched if inputs[n].shape[:2] == model.shape[:2]), position)
         try:
-            return padded if min(padded.find_lengths(inputs, costs)) < model.shape[1] else cls(batched)
+            paddings = padded._cut_padding(inputs, padded.find_lengths(inputs, costs))
         except Unshared:
             return cls(batched)
+        fills = tuple((n, each[0]) for n, each in paddings.items() if len(each) and (each == each[0]).all())
+        return replace(padded, fills=fills) if len(fills) >= (len(paddings) if position is None else 1) else cls(batched)
 
     def with_outputs(self, whole: Sequence[Tensor], shortest: Sequence[Tensor]) -> RowLayout:
         """Return the layout with the axes in which the output of the shortest sample is shorter than its batch's."""
@@ -68,10 +72,10 @@ class RowLayout:
         if not self.padded:
             return [0] * rows
         first = inputs[self.padded[0]]
-        places = torch.arange(1, first.shape[1] + 1, device=first.device)
         if self.mask is not None:
-            return (inputs[self.mask].ne(0) * places).amax(1).clamp(min=1).tolist()
-        if (
+            places = torch.arange(1, first.shape[1] + 1, device=first.device)
+            costs = (inputs[self.mask].ne(0) * places).amax(1).clamp(min=1)
+        elif (
             costs is None
             or len(costs) != rows
             or costs.max() != first.shape[1]
@@ -79,11 +83,15 @@ class RowLayout:
             or not costs.all()
         ):
             raise Unshared("sample_costs does not give their inputs' lengths")
-        is_padding = places > costs.long().to(first.device)[:, None]
-        for padding in (inputs[position][is_padding] for position in self.padded):
-            if (padding != padding[:1]).any():
-                raise Unshared("sample_costs does not give their inputs' lengths")
-        return costs.long().tolist()
+        paddings = self._cut_padding(inputs, lengths := costs.long().tolist())
+        if any((paddings[position] != fill).any() for position, fill in self.fills):
+            raise Unshared("an input has more than padding beyond a sample's length")
+        return lengths
+
+    def _cut_padding(self, inputs: Sequence[Tensor], lengths: Sequence[int]) -> dict[int, Tensor]:
+        first = inputs[self.padded[0]]
+        is_padding = (torch.arange(first.shape[1]) >= torch.tensor(lengths)[:, None]).to(first.device)
+        return {position: inputs[position][is_padding] for position in self.padded}
 
     def select_row(self, inputs: Sequence[Tensor], row: int, length: int) -> list[Tensor]:
         """Return one sample's inputs, as a batch of one."""
