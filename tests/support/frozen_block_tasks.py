@@ -68,6 +68,7 @@ MIDDLES = {
     "branch on a value": lambda: Apply(lambda states: states / 2 if states.max() > 1.5 else states),
     "centered if large": lambda: Apply(lambda states: states - states.mean(0) if len(states) > 6 else states),
     "mixed rows": lambda: Apply(lambda states: states + 0.1 * states.roll(1, 0)),
+    "mixed rows if large": lambda: Apply(lambda states: states.roll(1, 0) if len(states) > 6 else states),
     "mixed positions": lambda: Apply(lambda states: states + states.mean(1, keepdim=True)),
     "remembered tensor": Remembering,
     "global from the batch": lambda: Apply(lambda states: states * SHARED["scale"]),

@@ -70,7 +70,9 @@ def computed(monkeypatch):
     """The number of samples in each pass that has really run the frozen blocks for the cache."""
     sizes = []
     for run in (FrozenBlocks.record, FrozenBlocks.repeat):
-        monkeypatch.setattr(FrozenBlocks, run.__name__, lambda *all_, run=run: sizes.append(len(all_[2][0])) or run(*all_))
+        monkeypatch.setattr(
+            FrozenBlocks, run.__name__, lambda *all_, run=run: sizes.append(len(all_[2][0])) or run(*all_)
+        )
     return sizes
 
 
@@ -223,3 +225,18 @@ def test_a_late_dependence_on_the_batch_ends_the_run(monkeypatch):
     is_late.append(True)
     with pytest.raises(ModelUnsupported, match="cache_frozen: false"):
         run_trial(context)
+
+
+class EqualTexts(Texts):
+    def data(self, split):
+        return [(ids[:3], label) for ids, label in super().data(split)]
+
+
+@pytest.mark.parametrize("kind", ["plain", "centered if large", "mixed rows", "mixed rows if large"])
+def test_samples_of_one_shape_are_computed_in_groups_where_no_bit_depends_on_the_group(computed, kind):
+    require_plain_result(context := make_context(EqualTexts(kind)), EqualTexts(kind))
+    if kind == "plain":
+        assert len(computed) < 12
+        half = run_trial(make_context(EqualTexts()), end=1.5)[0]
+        resumed = run_trial(make_context(EqualTexts()), inputs=half, start=1.5)[0]
+        assert fingerprint(resumed["weights"]) == fingerprint(run_trial(context)[0]["weights"])

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any
@@ -47,6 +48,9 @@ PRODUCTS_PER_WEIGHT = 12
 MAX_CALLS = 8
 """More calls in one pass suggest that their inputs follow from the model's outputs, so they would never recur."""
 
+MAX_GROUP = {False: 8, True: 64}
+"""The samples of equal shape that are computed together, on a CPU and on an accelerator."""
+
 TRAINING_SHARE = 0.75  # of the budget
 GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 
@@ -81,7 +85,7 @@ def admit(context: Context, model: nn.Module, split: Split, sized: SizedCompute,
 
     Raises:
         Unshared: With the reason.
-    Cost: Forward passes of about twelve samples in training, and of six in evaluation.
+    Cost: Forward passes of 12 to 28 samples in training, and of six in evaluation.
     """
     options, data = context.task._compute.frozen_cache, context.whole_dataset(split)
     assert options is not None
@@ -95,7 +99,7 @@ def admit(context: Context, model: nn.Module, split: Split, sized: SizedCompute,
     samples = len(data)  # type: ignore[arg-type]
     size_bytes = found.size_bytes / size * samples
     if not options.is_forced:
-        _require_gain(found, size, options.count_visits(samples) if by_row else 0, context)
+        _require_gain(found, size, options.count_visits(samples) if by_row else 0, context, is_padded=bool(ragged))
     if size_bytes > options.budget_bytes * (TRAINING_SHARE if by_row else 1 - TRAINING_SHARE):
         raise Unshared(f"their outputs would take {size_bytes / 1e9:.2g} GB. Raise cache_frozen_gb")
     if by_row and found.reads_state:
@@ -159,7 +163,26 @@ def _test_alone(
         raise Unshared("they read a tensor that is neither a parameter nor a buffer. Use register_buffer")
     for row, own in ((shortest, alone), (longest, other)):
         require_close(own, rows.select_outputs(outputs, row, lengths[row]), audit.tolerance, BATCH_DEPENDENT)
-    return rows, example, trace
+    return rows if rows.padded else _try_groups(audit, rows, inputs, outputs), example, trace
+
+
+def _try_groups(audit: Audit, rows: RowLayout, inputs: list[Tensor], outputs: list[Tensor]) -> RowLayout:
+    """Return the layout with groups, if a sample gets the same bits at each place of one and beside any others."""
+    size = _choose_group(audit.context)
+    alone = [rows.select_row(inputs, row, 0) for row in range(rows.count_rows(inputs))]
+    with suppress(Unshared):
+        mixed, copies = (
+            audit.blocks.record(audit.model, rows.stack_rows(each, size))[0] for each in (alone, alone[:1])
+        )
+        require_close(mixed, [each[torch.arange(size) % len(alone)] for each in outputs], audit.tolerance, "")
+        require_close(copies, [each[:1].expand_as(each) for each in mixed], 0, "")
+        return replace(rows, group=size, group_shapes=tuple(tensor.shape for tensor in alone[0]))
+    return rows
+
+
+def _choose_group(context: Context) -> int:
+    assert context.task._compute.frozen_cache is not None
+    return min(context.task._compute.frozen_cache.batch_size, MAX_GROUP[context.device.type != "cpu"])
 
 
 def _load_example(context: Context, split: Split, indices: Tensor) -> tuple[Any, set[tuple[int, ...]]]:
@@ -175,7 +198,7 @@ def _load_example(context: Context, split: Split, indices: Tensor) -> tuple[Any,
     return move_batch(batch, context.device), ragged
 
 
-def _require_gain(found: Found, size: int, visits: float, context: Context) -> None:
+def _require_gain(found: Found, size: int, visits: float, context: Context, *, is_padded: bool) -> None:
     """Raise Unshared unless the cache should pay. `visits` of each sample is 0 where whole batches are stored."""
     if found.products < MIN_SHARE * found.all_products:
         share = found.products / found.all_products
@@ -184,6 +207,7 @@ def _require_gain(found: Found, size: int, visits: float, context: Context) -> N
     plain, watching = found.products / size, len(found.steps) * PRODUCTS_PER_STEP[context.device.type != "cpu"]
     cached = watching / context.task._compute.frozen_cache.batch_size
     if visits:
-        cached += (plain + 2 * watching + PRODUCTS_PER_WEIGHT * sum(step.weights for step in found.steps)) / visits
+        fixed = 2 * watching + PRODUCTS_PER_WEIGHT * sum(step.weights for step in found.steps)
+        cached += (plain + fixed / (1 if is_padded else _choose_group(context))) / visits
     if plain < MIN_GAIN * cached:
         raise Unshared("they are too small, or the run is too short, for a cache to pay")

@@ -6,7 +6,7 @@ store is full, and a resume or a replay with an empty store is exact.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from functools import cache, partial
@@ -216,48 +216,65 @@ class Reuse:
             return sha256(b"".join([repr(settings).encode(), *digests])).digest()
 
         if rows is None:
-            return self._fetch_one(audit, inputs, held, hash_weights)
+            return self._fetch_each(audit, [inputs], 1, held, hash_weights)[0][0]
         lengths = rows.find_lengths(inputs, audit.costs)
-        outputs, outlines = [], set()
-        for row, length in enumerate(lengths):
-            outputs.append(self._fetch_one(audit, alone := rows.select_row(inputs, row, length), held, hash_weights))
-            outlines.add(self._outlines[_list_shapes(alone)])
-        if len(outlines) > 1:
+        alone = [rows.select_row(inputs, row, length) for row, length in enumerate(lengths)]
+        is_full = audit.blocks.mask is None or rows.padded or bool(inputs[audit.blocks.mask].all())
+        size = rows.group if is_full and tuple(each.shape for each in alone[0]) == rows.group_shapes else 1
+        outputs = self._fetch_each(audit, alone, size, held, hash_weights)
+        if len({outline for _, outline in outputs}) > 1:
             raise Unshared("their code branches on the length, which padding changes")
-        return rows.join_rows(inputs, outputs, lengths)
+        return rows.join_rows(inputs, [own for own, _ in outputs], lengths)
 
-    def _fetch_one(
+    def _fetch_each(
         self,
         audit: Audit,
-        inputs: list[Tensor],
+        entries: Sequence[list[Tensor]],
+        size: int,
         held: Mapping[str, Tensor],
         hash_weights: Callable[[tuple[str, ...]], bytes],
-    ) -> list[Tensor]:
-        """Return the stored outputs for these inputs, or compute and store them."""
-        shared = audit.context.frozen_cache
-        shapes, values = _list_shapes(inputs), b"".join(map(hash_tensor, inputs))
+    ) -> list[tuple[list[Tensor], int]]:
+        """Return each entry's outputs and `Trace.hash_outline`. Missing ones are computed in groups of this size."""
+        shared, rows = audit.context.frozen_cache, self.admitted.rows
+        outputs: dict[int, tuple[list[Tensor], int]] = {}
+        missing: list[int] = []
 
-        def make_key(digest: bytes, names: tuple[str, ...]) -> bytes:
-            return sha256(digest + hash_weights(names) + values).digest()
+        def make_key(number: int, digest: bytes, names: tuple[str, ...]) -> bytes:
+            return sha256(b"".join([digest, hash_weights(names), *map(hash_tensor, entries[number])])).digest()
 
-        if shapes not in self._traces and (trace := shared.traces.get(shapes)):
-            with suppress(Unshared):  # it is another model's
-                audit.blocks.rehearse(audit.model, held, inputs, trace)
-                self._follow(shapes, trace)
-        if shapes in self._traces and (stored := shared.store.read(make_key(*self._traces[shapes]))) is not None:
-            return [tensor.to(audit.context.device) for tensor in stored]
-        if (trace := shared.traces.get(shapes)) and self._traces.get(shapes) == (trace.digest, trace.held):
+        def stack(numbers: Sequence[int]) -> list[Tensor]:
+            return rows.stack_rows([entries[number] for number in numbers], size) if rows else entries[0]
+
+        for number, inputs in enumerate(entries):
+            if (shapes := (size, _list_shapes(inputs))) not in self._traces and (trace := shared.traces.get(shapes)):
+                with suppress(Unshared):  # it is another model's
+                    audit.blocks.rehearse(audit.model, held, stack([number]), trace)
+                    self._follow(shapes, trace)
+            stored = shared.store.read(make_key(number, *self._traces[shapes])) if shapes in self._traces else None
+            if stored is None:
+                missing.append(number)
+            else:
+                outputs[number] = [tensor.to(audit.context.device) for tensor in stored], self._outlines[shapes]
+            if missing and (len(missing) == size or number == len(entries) - 1):
+                computed, trace = self._compute(audit, stack(missing), shapes)
+                for place, own in enumerate(missing):
+                    tensors = computed if size == 1 else [each[place : place + 1].clone() for each in computed]
+                    shared.store.write(make_key(own, trace.digest, trace.held), tensors)
+                    outputs[own] = tensors, self._outlines[shapes]
+                missing.clear()
+        return [outputs[number] for number in range(len(entries))]
+
+    def _compute(self, audit: Audit, inputs: list[Tensor], shapes: Hashable) -> tuple[list[Tensor], Trace]:
+        """Run the blocks. Following a known trace is cheaper than recording one."""
+        traces = audit.context.frozen_cache.traces
+        if (trace := traces.get(shapes)) and self._traces.get(shapes) == (trace.digest, trace.held):
             with suppress(Unshared):  # a mask with holes takes another path
-                outputs = audit.blocks.repeat(audit.model, inputs, trace)
-                shared.store.write(make_key(trace.digest, trace.held), outputs)
-                return outputs
-        outputs, trace = audit.blocks.record(audit.model, inputs)
-        self._follow(shapes, trace)
-        shared.traces[shapes] = trace
-        if len(shared.traces) > MAX_TRACES:
-            del shared.traces[next(iter(shared.traces))]
-        shared.store.write(make_key(trace.digest, trace.held), outputs)
-        return outputs
+                return audit.blocks.repeat(audit.model, inputs, trace), trace
+        outputs, traces[shapes] = audit.blocks.record(audit.model, inputs)
+        self._follow(shapes, trace := traces[shapes])
+        if len(traces) > MAX_TRACES:
+            del traces[next(iter(traces))]
+        return outputs, trace
 
     def _follow(self, shapes: Hashable, trace: Trace) -> None:
         if self._traces.get(shapes) != (trace.digest, trace.held):

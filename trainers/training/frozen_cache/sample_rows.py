@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import cycle, islice
 
 import torch
 from torch import Tensor
@@ -23,6 +24,7 @@ class RowLayout:
         mask: The position of the attention mask. Without one, `Task.sample_costs` has the lengths.
         fills: By position, the padding of those inputs that have the same one throughout the example.
         token_axes: For each output, the dimensions with padding.
+        group: The number of samples that are computed together, if they have `group_shapes` and no padding.
     """
 
     batched: tuple[int, ...]
@@ -30,6 +32,8 @@ class RowLayout:
     mask: int | None = None
     fills: tuple[tuple[int, Tensor], ...] = ()
     token_axes: tuple[tuple[int, ...], ...] = ()
+    group: int = 1
+    group_shapes: tuple[torch.Size, ...] = ()
 
     @classmethod
     def from_inputs(cls, inputs: Sequence[Tensor], mask: int | None, costs: Tensor | None) -> RowLayout:
@@ -48,7 +52,9 @@ class RowLayout:
         except Unshared:
             return cls(batched)
         fills = tuple((n, each[0]) for n, each in paddings.items() if len(each) and (each == each[0]).all())
-        return replace(padded, fills=fills) if len(fills) >= (len(paddings) if position is None else 1) else cls(batched)
+        return (
+            replace(padded, fills=fills) if len(fills) >= (len(paddings) if position is None else 1) else cls(batched)
+        )
 
     def with_outputs(self, whole: Sequence[Tensor], shortest: Sequence[Tensor]) -> RowLayout:
         """Return the layout with the axes in which the output of the shortest sample is shorter than its batch's."""
@@ -97,6 +103,11 @@ class RowLayout:
         """Return one sample's inputs, as a batch of one."""
         selected = [tensor[row : row + 1] if n in self.batched else tensor for n, tensor in enumerate(inputs)]
         return [(each[:, :length] if n in self.padded else each).contiguous() for n, each in enumerate(selected)]
+
+    def stack_rows(self, rows: Sequence[Sequence[Tensor]], size: int) -> list[Tensor]:
+        """Return a batch of this size from the inputs of samples with equal shapes, which repeat as needed."""
+        columns = zip(*islice(cycle(rows), size), strict=True)
+        return [torch.cat(column) if n in self.batched else column[0] for n, column in enumerate(columns)]
 
     def select_outputs(self, outputs: Sequence[Tensor], row: int, length: int) -> list[Tensor]:
         """Return views of one sample's part of a batch's outputs."""
