@@ -65,7 +65,10 @@ OPTIONS = {
 @pytest.mark.parametrize("name", [*[*OPTIONS][:3], *soak_only(*[*OPTIONS][3:])])
 def test_an_option_has_the_plain_result_and_replays_exactly(tmp_path, skipped, name):  # noqa: F811
     verb, section, options = OPTIONS[name]
-    task = {"task": "tests.support.frozen_user_tasks:Program", "task_args": {"kind": "Tokens" if verb == "train" else "Probe", "held_out": 32}}
+    task = {
+        "task": "tests.support.frozen_user_tasks:Program",
+        "task_args": {"kind": "Tokens" if verb == "train" else "Probe", "held_out": 32},
+    }
     spec = {**make_spec(tmp_path, verb), **task, verb: {**VERBS[verb], **section}, **options}
     plain, cached = (start(check({**spec, "cache_frozen": on}), open_pool=open_inline_pool) for on in (False, True))
     assert len(skipped) > 12

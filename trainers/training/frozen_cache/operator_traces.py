@@ -169,12 +169,14 @@ class Recorder(_Watch):
         self._is_strict = is_strict
         self._constant = {_locate(tensor) for tensor in held.values()}
         self._parameters = [tensor for tensor in held.values() if isinstance(tensor, nn.Parameter)]
-        self._trained = {id(tensor) for tensor in self._parameters if tensor.requires_grad}  # a pass may switch that off
+        self._trained = {id(each) for each in self._parameters if each.requires_grad}  # a pass may switch that off
         self._unregistered: list[ref[Tensor]] = []
 
     def reads_table(self) -> bool:
         """Return whether the pass has read a tensor that outlives it, other than its inputs and the model's state."""
-        return any((tensor := alive()) is not None and tensor.numel() > MAX_CONSTANT_ELEMENTS for alive in self._unregistered)
+        return any(
+            (tensor := alive()) is not None and tensor.numel() > MAX_CONSTANT_ELEMENTS for alive in self._unregistered
+        )
 
     def add_input(self, tensor: Tensor, *, is_mask: bool = False) -> None:
         super().add_input(tensor, is_mask=is_mask)
