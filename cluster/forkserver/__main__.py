@@ -3,12 +3,9 @@
 LISTENER is the descriptor of the listening socket. FOLDER is removed on exit.
 """
 
-import atexit
-import os
 import sys
 
 from ripieno.cluster.forkserver.daemonization import run_daemon
 
 if __name__ == "__main__":
-    atexit.register(os._exit, 0)  # the last handler to run; freeing PyTorch's modules would take half a second
     run_daemon(int(sys.argv[1]), sys.argv[2], sys.argv[3:])
