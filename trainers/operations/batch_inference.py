@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
 import msgspec
 import pyarrow as pa
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from ripieno.trainers.data.dataset_interface import read_raw_targets
 from ripieno.trainers.data.prediction_inputs import load_new_files
@@ -21,7 +21,7 @@ from ripieno.trainers.tabular_files.prediction_table import INDEX, encode_table,
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.default_prediction_columns import Targets, make_value_columns, prediction_mode
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.divided_evaluation import load_predicted
+from ripieno.trainers.training.divided_evaluation import collect_predictions
 from ripieno.trainers.training.prediction_checks import find_prediction_inverse, require_predictable
 from ripieno.trainers.training.worker_context import Context, SingleItemCache
 
@@ -101,9 +101,12 @@ class _Source:
             def predict(batch: Any) -> Any:
                 return task.predict(module, self.targets.hide_placeholders(batch))
 
-            batches, order = load_predicted(context, module, self.split, indices, predict, "rows")
-            tables = [make_table(predict(batch), size) for size, batch in batches]
-        table = pa.concat_tables(tables, promote_options="permissive").take(order.numpy())
+            def collect(batches: Iterator[tuple[int, Any]], order: Tensor | None) -> Any:
+                tables = [make_table(predict(batch), size) for size, batch in batches]
+                table = pa.concat_tables(tables, promote_options="permissive")
+                return table if order is None else table.take(order.numpy())
+
+            table = collect_predictions(context, module, self.split, indices, predict, "rows", collect=collect)
         table = table.add_column(0, INDEX, pa.array(indices.numpy()))
         raw = read_raw_targets(context.dataset(self.split), indices) if self.targets.inverse else None
         if raw is not None and (position := table.schema.get_field_index("target")) >= 0:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -27,7 +27,7 @@ from ripieno.trainers.tasks.model_outputs import get_logits
 from ripieno.trainers.tasks.output_kinds import OUTPUT_KINDS, find_output_kind
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.divided_evaluation import load_predicted
+from ripieno.trainers.training.divided_evaluation import collect_predictions
 from ripieno.trainers.training.worker_context import Context
 
 
@@ -72,30 +72,36 @@ def compute_predictions(
     model: FlatModel, split: Split, samples: Tensor, context: Context, *, classes: bool = False
 ) -> Tensors:
     """Return the loaded model's predictions in the format of `predict`. `classes` rejects regression."""
-    predicted, labels = [], []
     with context.evaluation_mode():
         model.module.eval()
-        batches, order = load_predicted(
-            context, model.module, split, samples, partial(context.task._compute_outputs, model.module), "outputs"
-        )
-        for _, batch in batches:
-            targets = _validate_targets(context.task._align_targets(model.module, batch), type(context.task).__name__)
-            if classes and targets.is_floating_point():
-                raise PredictionsInvalid(
-                    "class predictions are needed, but the task's targets are floats. For classification, use integer "
-                    "class indices as targets"
-                )
-            outputs = get_logits(context.task._compute_outputs(model.module, batch))
-            if not isinstance(outputs, Tensor):
-                raise PredictionsInvalid(f"the model returns {type(outputs).__name__} instead of a tensor")
-            kind = "" if classes else _require_known_kind(context.task, model.module, batch, outputs)
-            kind = kind or (VALUES if targets.is_floating_point() else LOGITS)
-            outputs, targets = _convert_outputs(outputs, targets, kind)
-            predicted.append(outputs.cpu())
-            labels.append(targets.cpu())
+        compute = partial(context.task._compute_outputs, model.module)
+        collect = partial(_collect, model, context, classes=classes)
+        return collect_predictions(context, model.module, split, samples, compute, "outputs", collect=collect)
+
+
+def _collect(
+    model: FlatModel, context: Context, batches: Iterator[tuple[int, Any]], order: Tensor | None, *, classes: bool
+) -> Tensors:
+    predicted, labels = [], []
+    for _, batch in batches:
+        targets = _validate_targets(context.task._align_targets(model.module, batch), type(context.task).__name__)
+        if classes and targets.is_floating_point():
+            raise PredictionsInvalid(
+                "class predictions are needed, but the task's targets are floats. For classification, use integer "
+                "class indices as targets"
+            )
+        outputs = get_logits(context.task._compute_outputs(model.module, batch))
+        if not isinstance(outputs, Tensor):
+            raise PredictionsInvalid(f"the model returns {type(outputs).__name__} instead of a tensor")
+        kind = "" if classes else _require_known_kind(context.task, model.module, batch, outputs)
+        kind = kind or (VALUES if targets.is_floating_point() else LOGITS)
+        outputs, targets = _convert_outputs(outputs, targets, kind)
+        predicted.append(outputs.cpu())
+        labels.append(targets.cpu())
     are_values = kind in (VALUES, INDEPENDENT_LOGITS)
     name = "values" if are_values else "probabilities"
-    found = {name: torch.cat(predicted)[order], "targets": torch.cat(labels)[order]}
+    rows = slice(None) if order is None else order
+    found = {name: torch.cat(predicted)[rows], "targets": torch.cat(labels)[rows]}
     if kind in (PROBABILITIES, INDEPENDENT_LOGITS):
         found["kind"] = torch.tensor([OUTPUT_KINDS.index(kind)])
     return found

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from functools import lru_cache
-from math import fsum, isclose, isfinite
-from typing import TYPE_CHECKING, Any, TypeAlias
+from math import fsum
+from typing import TYPE_CHECKING, TypeAlias
 
 import torch
 from torch import Tensor
@@ -20,10 +20,8 @@ from ripieno._shared.pass_planning.pass_estimation import (
 )
 from ripieno._shared.pass_planning.rebatching import PassModel, predict_time, propose_plans
 from ripieno._shared.pass_planning.step_planning import MIN_GAIN
-from ripieno.trainers.tensors.device_transfer import Scalar
 from ripieno.trainers.training.dataset_costs import SampleCosts
 from ripieno.trainers.training.epoch_batches import split_into_micro_batches
-from ripieno.trainers.training.mean_denominators import MeanId, watch_denominators
 
 if TYPE_CHECKING:
     from ripieno.trainers.distributed.rank_collectives import Ranks
@@ -48,14 +46,14 @@ class BatchCutter:
     Attributes:
         fixed: The cost of a pass besides its tokens, in tokens. None stands for a share of a plain pass.
         adds_rows: A pass of short samples may have more of them than a plain pass.
-        means: For each value that the user's code computes, the means that `WeightCheck` must watch.
+        is_traced: The user's code computes the loss or a metric, so each pass needs a `WeightCheck`.
     """
 
     costs: SampleCosts
     collation: Collation
     fixed: float | None = None
     adds_rows: bool = True
-    means: Mapping[str, Sequence[MeanId]] = field(default_factory=dict)
+    is_traced: bool = False
 
     def measure(self, indices: Tensor) -> list[float]:
         """Return the samples' collated lengths."""
@@ -97,34 +95,3 @@ class BatchCutter:
     @property
     def _is_padded(self) -> bool:
         return self.collation.padding is not Padding.NONE
-
-
-class WeightsDiffer(Exception):
-    """The passes of this batch do not give its result, so it must run plainly."""
-
-
-class WeightCheck:
-    """Checks that a value's means divide by numbers in proportion to the weights of one batch's passes.
-
-    The compared samples may have lacked what breaks that, such as a rare class with another weight or an ignored label.
-    """
-
-    def __init__(self, means: Sequence[MeanId]) -> None:
-        self._means = means
-        self._ratios: dict[MeanId, float] = {}
-
-    def run_loss(self, forward: Callable[[], tuple[Tensor, Scalar]]) -> tuple[Tensor, float, None]:
-        """Run a pass, like `PassWeights.run_loss`. Raises WeightsDiffer."""
-        with watch_denominators() as watch:
-            loss, weight = forward()
-        self.require_proportion(watch.list_denominators(), float(loss.detach()), float(weight))
-        return loss, float(weight), None
-
-    def require_proportion(self, denominators: Mapping[MeanId, Any], value: float, weight: float) -> None:
-        """Raise WeightsDiffer unless this pass agrees with the earlier ones."""
-        if weight and not isfinite(value):
-            raise WeightsDiffer
-        for mean in self._means if weight else ():
-            ratio = float(torch.as_tensor(denominators.get(mean, 0.0)).detach()) / weight
-            if not isclose(ratio, self._ratios.setdefault(mean, ratio), rel_tol=1e-4):
-                raise WeightsDiffer

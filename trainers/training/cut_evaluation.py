@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from dis import get_instructions
 from functools import partial
 from math import ceil, fsum
 from typing import Any
@@ -14,18 +15,18 @@ from torch import Tensor, nn
 from ripieno._shared.pass_sizes import EVALUATION
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.metric_accumulation import MetricState
-from ripieno.trainers.tasks.metrics import Each, Weighted
-from ripieno.trainers.training.batch_cutting import BatchCutter, WeightCheck, WeightsDiffer
-from ripieno.trainers.training.batch_inspection import find_batch_dependence
-from ripieno.trainers.training.cutting_probe import Compute, Obstacle, choose_triples, compare_cuts
+from ripieno.trainers.tasks.metrics import Each, Total, Weighted
+from ripieno.trainers.tasks.task_base_class import Task
+from ripieno.trainers.training.batch_cutting import BatchCutter
+from ripieno.trainers.training.batch_inspection import find_batch_dependence, list_shapes
+from ripieno.trainers.training.cutting_probe import Compute, Obstacle, choose_extremes, choose_triples, compare_cuts
 from ripieno.trainers.training.dataset_costs import SampleCosts, is_machine_fault
-from ripieno.trainers.training.mean_denominators import watch_denominators
+from ripieno.trainers.training.linear_means import WeightCheck, WeightsDiffer, trace_means
 from ripieno.trainers.training.pass_weighting import EACH, TOTAL
 from ripieno.trainers.training.rebatch_choice import (
     UNCLEAR,
     choose_by_loss,
     fit_cutter,
-    list_means,
     remember_choice,
     sample_passes,
     try_choice,
@@ -58,6 +59,8 @@ class CutEvaluation:
         compute = context.task._compute
         if context.ranks or compute.shards_weights or (compute.compile and not compute.compile.dynamic):
             return None  # ranks need equally many passes, and each new shape may be compiled
+        if _may_count(context.task):
+            return None
         if (costs := context.open_costs(split)) is None or module.training or find_batch_dependence(module):
             return None
         return cls(context, module, split, costs)
@@ -125,7 +128,14 @@ class CutEvaluation:
                 raise Obstacle(UNCLEAR)
         if not compared:
             raise Obstacle(UNCLEAR)
-        return replace(cutter, means=list_means(compared))
+        return replace(cutter, is_traced=True)
+
+    def load(self, parts: Sequence[Tensor]) -> Iterator[tuple[int, Any]]:
+        """Yield (size, batch) for these passes. Raises WeightsDiffer if the collation drops or repeats a sample."""
+        for size, batch in self.context.load_passes(self.split, parts):
+            if not any(shape and shape[0] == size for shape in list_shapes(batch)):
+                raise WeightsDiffer
+            yield size, batch
 
     def run_metrics(
         self, cutter: BatchCutter, window: Tensor, compute: Callable[[int, Any], Any]
@@ -135,11 +145,12 @@ class CutEvaluation:
         That covers whatever the compared samples have not shown, such as a metric that fails without some class.
         """
         parts = self.cut(cutter, window)
-        checks = {name: WeightCheck(means) for name, means in cutter.means.items()}
+        checks: dict[str, WeightCheck] = {}
         state, passes = MetricState(), []
         try:
-            for size, batch in self.context.load_passes(self.split, parts):
-                metrics = _run_checked(partial(compute, size, batch), size, checks)
+            for size, batch in self.load(parts):
+                run = partial(compute, size, batch)
+                metrics = _run_checked(run, size, checks, is_first=not passes) if cutter.is_traced else run()
                 state.add(metrics, size)
                 passes.append((size, {name: one for name, one in metrics.items() if not isinstance(one, Each)}))
             if any(list(map(len, own)) != list(map(len, parts)) for own in state.rows.values()):
@@ -158,7 +169,8 @@ class CutEvaluation:
         def choose(context: Context) -> BatchCutter:
             module, split, passes = self.module, self.split, sample_passes(context, self.split, self._rows)
             cutter = fit_cutter(context, module, split, self.costs, passes, compute, is_required=self._is_required)
-            compared = compare_cuts(context, module, split, compute, choose_triples(cutter, passes, are_short=True))
+            batches = [*choose_triples(cutter, passes, are_short=True), choose_extremes(cutter, passes)]
+            compared = compare_cuts(context, module, split, compute, batches)
             numbers = (outcomes for name, own in compared.items() if name.startswith(NUMBERS) for outcomes in own)
             if not any(outcomes.is_conclusive for outcomes in numbers):  # a few classes would hide unmasked padding
                 choose_by_loss(context, module, split, self.costs, self._rows, None, is_required=self._is_required)
@@ -173,17 +185,26 @@ class CutEvaluation:
         return None if isinstance(chosen, str) else chosen
 
 
-def _run_checked(compute: Callable[[], Any], size: int, checks: Mapping[str, WeightCheck]) -> Any:
-    """Return a pass's metrics. Raises WeightsDiffer."""
-    if not checks:
-        return compute()
-    with watch_denominators() as watch:
+def _may_count(task: Task) -> bool:
+    """Return whether `Task.summary` uses `self`. A meter in it would also count the compared samples."""
+    if (code := getattr(task.summary, "__code__", None)) is None or not code.co_varnames:
+        return True
+    loads = (one.argval for one in get_instructions(code) if "LOAD" in one.opname)
+    return any(code.co_varnames[0] in (names if isinstance(names, tuple) else [names]) for names in loads)
+
+
+def _run_checked(compute: Callable[[], Any], size: int, checks: dict[str, WeightCheck], *, is_first: bool) -> Any:
+    """Return a pass's metrics. The first pass fills `checks`. Raises WeightsDiffer."""
+    with trace_means() as trace:
         metrics = compute()
-    for name, check in checks.items():
-        if (metric := metrics.get(name)) is None:
-            raise WeightsDiffer
+    means = {name: one for name, one in metrics.items() if not isinstance(one, Total | Each | None)}
+    if is_first:
+        checks |= {name: WeightCheck() for name in means}
+    if means.keys() != checks.keys():
+        raise WeightsDiffer
+    for name, metric in means.items():
         mean, weight = map(float, metric if isinstance(metric, Weighted) else (metric, size))
-        check.require_proportion(watch.list_denominators(), mean, weight)
+        checks[name].require_proportion(trace, mean, weight)
     return metrics
 
 

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
-from itertools import dropwhile
+from itertools import dropwhile, islice, pairwise
 from math import inf, prod
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -69,11 +69,12 @@ def probe_collation(context: Context, split: Split, costs: SampleCosts, samples:
     return collation
 
 
-def require_kept_order(context: Context, split: Split, pair: Tensor) -> None:
+def require_kept_order(context: Context, split: Split, samples: Sequence[int]) -> None:
     """Raise Obstacle if the collation sorts two samples, since the rows of other passes would be in another order."""
-    first, second = (list_arrays(context.to(CPU).batch(split, samples)) for samples in (pair, pair.flip(0)))
-    if all(one.tolist() == other.tolist() for one, other in zip(first, second, strict=True)):
-        raise Obstacle("Task.collate sorts the samples")
+    for pair in map(torch.tensor, islice(pairwise(samples), PROBED_SAMPLES // 2)):  # a pair may tie in the sort's key
+        first, second = (list_arrays(context.to(CPU).batch(split, part)) for part in (pair, pair.flip(0)))
+        if all(one.tolist() == other.tolist() for one, other in zip(first, second, strict=True)):
+            raise Obstacle("Task.collate sorts the samples")
 
 
 def _count_weights(module: nn.Module) -> int:
@@ -155,6 +156,12 @@ def choose_triples(cutter: BatchCutter, passes: Sequence[Tensor], *, are_short: 
     last = len(fitting) - 1
     numbers = range(min(COMPARISONS, len(fitting) // 2))
     return [fitting[[last - number, number * last // 8, 1 + number * last // 8]] for number in numbers]
+
+
+def choose_extremes(cutter: BatchCutter, passes: Sequence[Tensor]) -> Tensor:
+    """Return the longest and the shortest sample. A model may treat long batches differently, as by cropping them."""
+    samples = torch.cat([*passes, cutter.costs.longest])
+    return samples[cutter.costs[samples].argsort(stable=True)[[-1, 0]]]
 
 
 def compare_cuts(

@@ -19,6 +19,7 @@ from ripieno.trainers.tasks.losses import compute_loss
 from ripieno.trainers.tasks.metric_accumulation import MetricState
 from ripieno.trainers.tasks.metrics import Each, Weighted
 from ripieno.trainers.training.cut_evaluation import NUMBERS, CutEvaluation, restore_order
+from ripieno.trainers.training.dataset_costs import is_machine_fault
 from ripieno.trainers.training.division_comparison import LOSS, Means
 from ripieno.trainers.training.mean_denominators import MeanId, watch_denominators
 from ripieno.trainers.training.pass_weighting import EACH, TOTAL, DividedWork, PassWeights
@@ -159,14 +160,22 @@ def compute_mean_loss(context: Context, module: nn.Module, split: Split, indices
     return total / weight_sum if weight_sum else nan
 
 
-def load_predicted(
-    context: Context, module: nn.Module, split: Split, indices: Tensor, predict: Callable[[Any], Any], name: str
-) -> tuple[Iterator[tuple[int, Any]], Tensor]:
-    """Return (size, batch) for each pass over these samples, and the position of each sample among the passes' rows.
+def collect_predictions[T](
+    context: Context,
+    module: nn.Module,
+    split: Split,
+    indices: Tensor,
+    predict: Callable[[Any], Any],
+    name: str,
+    *,
+    collect: Callable[[Iterator[tuple[int, Any]], Tensor | None], T],
+) -> T:
+    """Return the result of `collect` for passes over these samples. If passes by length fail, it gets the plain ones.
 
     Args:
         predict: Returns a batch's outputs, or its columns by name.
         name: Identifies `predict` among the callers.
+        collect: Gets (size, batch) for each pass, and the position of each sample among their rows, or None.
     Raises:
         DivisionRefused: The batches do not fit, and dividing them changes the predictions.
     """
@@ -180,8 +189,12 @@ def load_predicted(
 
     if evaluation and (cutter := evaluation.choose_for_predictions(indices, compute, name)):
         parts = [part for window in evaluation.split_windows(indices) for part in evaluation.cut(cutter, window)]
-        return context.load_passes(split, parts), restore_order(indices, parts)
-    return context.load_passes(split, context.split_evaluation(indices)), torch.arange(len(indices))
+        try:
+            return collect(evaluation.load(parts), restore_order(indices, parts))
+        except Exception as error:
+            if is_machine_fault(error):
+                raise
+    return collect(context.load_passes(split, context.split_evaluation(indices)), None)
 
 
 def _summarize(predicted: Any, size: int) -> Means:

@@ -36,6 +36,7 @@ from ripieno.trainers.training.cutting_probe import (
     Compute,
     Obstacle,
     bound_fixed_cost,
+    choose_extremes,
     choose_triples,
     compare_cuts,
     measure_fixed_cost,
@@ -43,9 +44,9 @@ from ripieno.trainers.training.cutting_probe import (
     require_kept_order,
 )
 from ripieno.trainers.training.dataset_costs import SampleCosts, is_machine_fault
-from ripieno.trainers.training.division_comparison import LOSS, DivisionOutcomes, Means
+from ripieno.trainers.training.division_comparison import LOSS, DivisionOutcomes, Means, try_pass
 from ripieno.trainers.training.epoch_batches import KeyedPermutation, count_blocks
-from ripieno.trainers.training.mean_denominators import MeanId
+from ripieno.trainers.training.linear_means import WeightCheck, WeightsDiffer
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 if TYPE_CHECKING:
@@ -57,11 +58,12 @@ MAX_SHARDED_GRADIENT = 300_000_000  # elements. A larger one may not fit in one 
 MAX_CHOICES = 1024
 MAX_COMPARED_ROWS = 32  # of an evaluation batch
 MIN_SAVED_SHARE = 0.1  # of the sampled batches' tokens. Less would not repay the comparison and the planning.
-NOISE = 0.02
+NOISE, TINY = 0.02, 2e-4
 
 NO_COSTS = "Task.sample_costs returns None"
 NO_GAIN = "further passes would cost more than the padding"
 UNCLEAR = "the checked samples do not show whether Task.loss depends on the division"
+NOT_LINEAR = "Task.loss is not a sum of means with constant factors"
 
 
 def try_choice[T](context: Context, choose: Callable[[Context], T]) -> T | str:
@@ -165,7 +167,7 @@ def choose_by_loss(
 
         def lend_weights() -> None:
             if model is not None:
-                stack.enter_context(_lend_first_weights(context, model))
+                stack.enter_context(_lend_first_weights(context, model, keeps_padding=is_required))
 
         cutter = fit_cutter(
             context, module, split, costs, passes, compute, lend_weights, is_required=is_required, is_cached=is_cached
@@ -176,7 +178,23 @@ def choose_by_loss(
             shortest = samples[costs[samples].argsort(stable=True)[: rows if trains else min(rows, MAX_COMPARED_ROWS)]]
             batches += [shortest.flip(0)] if rows > 3 else []
         options = {"has_gradients": trains, "finds_means": task._has_custom_loss}
-        return replace(cutter, means=_judge_loss(compare_cuts(context, module, split, compute, batches, **options)))
+        _judge_loss(compare_cuts(context, module, split, compute, batches, **options))
+        if task._compute.rebatch and task._compute.rebatch.model is not None and trains:
+            return cutter  # the dry run of `train.rebatch`, whose workers do not trace their passes
+        if rows > 1:
+            compare_cuts(context, module, split, compute, [choose_extremes(cutter, passes)])
+        if task._has_custom_loss:
+            check = partial(_require_linear, context, module, len(batches[0]), context.batch(split, batches[0]))
+            try_pass(module, check, has_gradients=False, owners=[task])
+        return replace(cutter, is_traced=task._has_custom_loss)
+
+
+def _require_linear(context: Context, module: nn.Module, size: int, batch: Any) -> Means:
+    try:
+        WeightCheck().run_loss(partial(compute_loss, context.task, module, batch, size))
+    except WeightsDiffer:
+        raise Obstacle(NOT_LINEAR) from None
+    return {}
 
 
 def sample_passes(context: Context, split: Split, rows: int) -> list[Tensor]:
@@ -207,7 +225,7 @@ def fit_cutter(
     by_length = sorted(dict(zip(lengths, samples.tolist(), strict=True)).items())
     pair = torch.tensor([by_length[place][1] for place in (0, len(by_length) // 2)])
     if not module.training:
-        require_kept_order(context, split, pair)
+        require_kept_order(context, split, [sample for _, sample in by_length])
     before_passes()
     singles = [context.batch(split, sample) for sample in pair[:, None]]
     fixed = measure_fixed_cost(context, module, compute, singles, is_cached=is_cached)
@@ -225,30 +243,33 @@ def _compute_loss(context: Context, module: nn.Module, size: int, batch: Any) ->
     return {LOSS: compute_loss(context.task, module, batch, size)}
 
 
-def _judge_loss(compared: Mapping[str, Sequence[DivisionOutcomes]]) -> dict[str, list[MeanId]]:
+def _judge_loss(compared: Mapping[str, Sequence[DivisionOutcomes]]) -> None:
     if not any(outcomes.is_conclusive for outcomes in compared.get(LOSS, ())):
         raise Obstacle(UNCLEAR)
-    return list_means(compared)
-
-
-def list_means(compared: Mapping[str, Sequence[DivisionOutcomes]]) -> dict[str, list[MeanId]]:
-    """Return `BatchCutter.means`."""
-    means = {name: [*dict.fromkeys(mean for one in own for mean in one.means)] for name, own in compared.items()}
-    return {name: own for name, own in means.items() if own}
 
 
 @contextmanager
-def _lend_first_weights(context: Context, model: FlatModel) -> Iterator[None]:
-    """Give the model its first weights. Tensors of zeros get noise, since they hide what training will reveal."""
+def _lend_first_weights(context: Context, model: FlatModel, *, keeps_padding: bool) -> Iterator[None]:
+    """Give the model its first weights. Those near zero get noise, since they hide what training will reveal.
+
+    Args:
+        keeps_padding: Leave the row of an embedding's `padding_idx`, which only a tied layer or `start` can change.
+    """
+    layers = (layer for layer in model.module.modules() if keeps_padding and isinstance(layer, nn.Embedding))
+    kept = {id(layer.weight): layer.padding_idx for layer in layers if layer.padding_idx is not None}
     first, generator = context.rebuild_weights(model), torch.Generator().manual_seed(0)
     with ExitStack() as undo:
         undo.callback(model.load_buffers, {name: buffer.clone() for name, buffer in model.buffers()})
         model.load_buffers(first)
         for parameter, value in zip(model.trained.values(), model.layout.views(first[PARAMETERS]), strict=True):
-            lent = value if value.any() else NOISE * torch.randn(value.shape, generator=generator)
+            lent = value.to(CPU, parameter.dtype, copy=True)
+            is_tiny = lent.abs() < TINY
+            if id(parameter) in kept:
+                is_tiny[kept[id(parameter)]] = False
+            lent[is_tiny] = NOISE * torch.randn(int(is_tiny.sum()), generator=generator).to(lent.dtype)
             if parameter.is_cpu:  # its memory may be that of a work item's input
                 undo.callback(setattr, parameter, "data", parameter.data)
-                parameter.data = lent.to(CPU, parameter.dtype, copy=True)
+                parameter.data = lent
             else:  # the device may have no room for a second copy
                 undo.callback(parameter.data.copy_, parameter.detach().to(CPU))
                 parameter.data.copy_(lent)

@@ -10,7 +10,7 @@ Where workers average their gradients, centrally or by all-reduce, `update_flat_
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property, partial
 from math import inf, isfinite
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
@@ -30,8 +30,9 @@ from ripieno.trainers.tasks.losses import start_loss
 from ripieno.trainers.tasks.metrics import check_weight
 from ripieno.trainers.tensors.device_transfer import Scalar, read_scalars
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.batch_cutting import BatchCutter, WeightCheck, WeightsDiffer, split_plainly
-from ripieno.trainers.training.division_comparison import LOSS
+from ripieno.trainers.training.batch_cutting import BatchCutter, split_plainly
+from ripieno.trainers.training.dataset_costs import is_machine_fault
+from ripieno.trainers.training.linear_means import WeightCheck
 from ripieno.trainers.training.pass_weighting import PassWeights, weigh_training_passes
 from ripieno.trainers.training.rebatch_choice import prepare_training_cutter
 from ripieno.trainers.training.training_loop_options import TrainOptions
@@ -223,9 +224,12 @@ class TrainingStep:
             is_forced = size != self.options.micro_batch_size and division.is_compared(TRAINING)
             is_compared = is_forced and len(split_plainly(indices, size, ranks)[0]) > 1
             weights = self._weigh_passes(indices) if is_compared else None
-            if weights is None and cutter and LOSS in cutter.means and len(parts) > 1:
-                with suppress(WeightsDiffer):
-                    return self._run_passes(indices, parts, WeightCheck(cutter.means[LOSS]))
+            if weights is None and cutter and cutter.fixed is not None and len(parts) > 1:  # not in `train`
+                try:
+                    return self._run_passes(indices, parts, WeightCheck() if cutter.is_traced else None)
+                except Exception as error:  # the user's code may also need a sample that a pass lacks
+                    if isinstance(error, Interrupted) or is_machine_fault(error):
+                        raise
                 self.zero_grad()
                 parts = self.context.split_step(indices, size)
             return self._run_passes(indices, parts, weights)
