@@ -7,6 +7,7 @@ from torch.nn.functional import cross_entropy
 
 from ripieno import Split, Task, Weighted
 from ripieno.trainers import Context, load_task, run_kind
+from ripieno.trainers.errors import ModelUnsupported
 from ripieno.trainers.model_execution_options import ComputeOptions, RebatchOptions
 from ripieno.trainers.models.flat_parameters import unflatten
 from ripieno.trainers.operations.batch_inference import PredictRowsParams, _Source
@@ -174,6 +175,21 @@ def test_a_trial_equals_a_plain_loop(kind):
     expected = {name: sum(float(m) * w for m, w in own) / sum(w for _, w in own) for name, own in terms.items()}
     for name, value in (expected | task.summary(expected)).items():
         assert metrics[f"validation_{name}"] == pytest.approx(value, rel=1e-4)
+
+
+@pytest.mark.parametrize("is_training", [True, False])
+def test_a_failed_audit_in_a_pass_ends_the_trial(monkeypatch, is_training):
+    context, forward, errors = make_context(Texts), Pooled.forward, [ModelUnsupported("the audit failed")]
+    run_trial(context)
+
+    def fail_once(model, ids):
+        if errors and model.training == is_training:
+            raise errors.pop()
+        return forward(model, ids)
+
+    monkeypatch.setattr(Pooled, "forward", fail_once)
+    with pytest.raises(ModelUnsupported):
+        run_trial(context)
 
 
 def test_sums_of_means_are_still_cut():

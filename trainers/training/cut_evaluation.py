@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from ripieno._shared.pass_sizes import EVALUATION
+from ripieno.trainers.errors import ModelUnsupported
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.metric_accumulation import MetricState
 from ripieno.trainers.tasks.metrics import Each, Total, Weighted
@@ -146,7 +147,7 @@ class CutEvaluation:
         """
         parts = self.cut(cutter, window)
         checks: dict[str, WeightCheck] = {}
-        state, passes = MetricState(), []
+        state, passes = MetricState(), list[tuple[int, Any]]()
         try:
             for size, batch in self.load(parts):
                 run = partial(compute, size, batch)
@@ -158,7 +159,7 @@ class CutEvaluation:
             order = restore_order(window, parts)
             ordered = {name: Each(torch.cat(own)[order]) for name, own in state.rows.items()}
         except Exception as error:
-            if is_machine_fault(error):
+            if isinstance(error, ModelUnsupported) or is_machine_fault(error):  # a failed audit must end the run
                 raise
             return None
         return [*passes, (0, ordered)] if ordered else passes

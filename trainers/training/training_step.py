@@ -20,7 +20,7 @@ from torch import Tensor, nn, optim
 
 from ripieno._shared.loss_scale import INITIAL_SCALE, LossScale
 from ripieno._shared.pass_sizes import TRAINING
-from ripieno.trainers.errors import Interrupted
+from ripieno.trainers.errors import Interrupted, ModelUnsupported
 from ripieno.trainers.mixed_precision import autocast
 from ripieno.trainers.models.supernet_module import Supernet
 from ripieno.trainers.optimizing.optimizer_construction import set_options, step_once
@@ -228,7 +228,7 @@ class TrainingStep:
                 try:
                     return self._run_passes(indices, parts, WeightCheck() if cutter.is_traced else None)
                 except Exception as error:  # the user's code may also need a sample that a pass lacks
-                    if isinstance(error, Interrupted) or is_machine_fault(error):
+                    if isinstance(error, Interrupted | ModelUnsupported) or is_machine_fault(error):
                         raise
                 self.zero_grad()
                 parts = self.context.split_step(indices, size)
