@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from benchmarks.checks import Check, Figure, Kind, select, select_best
+from benchmarks.shared_work.cases import OURS, PEER
 
 ACCUMULATED = "DDP, 4 batches of 4"
 ONE_BATCH = "DDP, one batch of 16"
@@ -21,6 +22,13 @@ SCALED_TRAININGS = ("ViT, 2,400 steps", "ResNet, 2,400 steps", "ResNet, 12,000 s
 LARGE_CHECKPOINTS = {"checkpoint, MB": 200}
 EMPTY_TRIALS = {"trial, s": 0, "trials": 1000}
 LONG_TRIALS = {"trial, s": 10}
+SHARED_WORK = (
+    ("search", "A long search with five of six blocks frozen", 0.5),
+    ("federation", "A long federation with five of six blocks frozen", 0.5),
+    ("head", "A one-minute search over a frozen network's head", 0.6),
+    ("lora", "A long LoRA search on texts of unequal length", 0.65),
+    ("unshared", "A one-minute search with nothing to share", 1.2),
+)
 WHOLE_STEPS = (
     ("default on one host", ("MLP",), 1.25),
     ("default on one host", ("ResNet", "transformer"), 1.05),
@@ -278,6 +286,12 @@ GOALS = (
     Check("search_reading", "The same after start-up, s",
           select("show, s", trials=20_000) - select("start-up, s", trials=20_000), "≤", 1),
     Check("search_reading", "Its resume until the first trial, s", select("resume, s", trials=20_000), "≤", 30),
+    *(Check("shared_work", f"{text}: CPU time over the peer's",
+            select("over the peer", case=case, system=OURS), "≤", limit)
+      for case, text, limit in SHARED_WORK),
+    Check("shared_work", "Trying to share where nothing can be: added CPU time, %", select("added, %"), "≤", 3),
+    Check("shared_work", "The same work's accuracy: points from the peer's, in either direction",
+          Figure(lambda rows: [*map(abs, subtract("accuracy, %", "system", OURS, PEER).read(rows))]), "≤", 5),
     Check("table_size", "A table with ten times the cells: CPU time over that of the small one",
           divide("CPU, s", "size", "large", "small"), "≤", 10),
     Check("table_size", "The same for the engine's memory", divide("peak, MB", "size", "large", "small"), "≤", 1.2),

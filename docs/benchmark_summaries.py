@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from benchmarks.checks import RESULTS, Kind, Row, judge, load_stored_reports
 from benchmarks.limits import EMPTY_TRIALS, LIMITS, LONG_TRIALS, SLOW_RANK
+from benchmarks.shared_work.cases import FEATURES, GROUPED, OURS, PEER
 
 
 class Headline(NamedTuple):
@@ -58,6 +59,7 @@ HEADLINES = (
 def list_headlines() -> list[list[str]]:
     lines = [["Benchmark", "Ripieno", "Baseline"]]
     lines += [*_compare_backup_workers(), _compare_fedlaw(), _compare_autohas(), _compare_merging()]
+    lines += _compare_shared_work()
     for headline in HEADLINES:
         key, own, baseline = headline.systems
         own_fields = {**headline.fields, key: own, **(headline.own_fields or {})}
@@ -127,6 +129,22 @@ def _compare_merging() -> list[str]:
     ours = f"{format_mean('ensemble')}; {format_mean('distill')} distilled into one model"
     baselines = f"{format_mean('best trial')} with the best trial; {format_mean('one long fine-tune')} with a long one"
     return [_format_link(text, "merge_quality", "a-searchs-trials"), ours, baselines]
+
+
+def _compare_shared_work() -> list[list[str]]:
+    cases = (
+        ("search", "CPU time of a search with five of MiniLM's six blocks frozen, s", "Optuna", FEATURES),
+        ("federation", "The same for a federation", "pfl-research", FEATURES),
+        ("lora", "The same for a LoRA search on texts of unequal length", "Optuna", GROUPED),
+        ("unshared", "The same for a one-minute search with nothing to share", "Optuna", ""),
+    )
+    lines = []
+    for case, text, peer, remedy in cases:
+        ours, plain = (_format_range(f"shared_work_{case}", "CPU, s", {"system": name}) for name in (OURS, PEER))
+        rows = _find_rows(f"shared_work_{case}", {"system": remedy}) if remedy else []
+        manual = [f"; {row['CPU, s']:.0f} with {remedy}" for row in rows]
+        lines.append([_format_link(text, "shared_work"), ours, f"{plain} with {peer}{''.join(manual)}"])
+    return lines
 
 
 def _find_rows(results: str, fields: Row) -> list[Row]:
