@@ -272,12 +272,9 @@ class Spec(OneVerb):
     )
     cache_frozen: bool | Literal["auto"] = Field(
         default="auto",
-        description="compute a model's leading frozen blocks once for each sample, where tests show that this changes "
-        "only rounding. `auto` does so if it should save time, and true even if not",
+        description="compute leading frozen blocks once per sample. `auto`: only if faster",
     )
-    cache_frozen_gb: float = Field(
-        default=4.0, gt=0, le=1e6, description="size of each host's cache of frozen blocks, a file in TMPDIR"
-    )
+    cache_frozen_gb: float = Field(default=4.0, gt=0, le=1e6, description="that cache's size in each host's TMPDIR")
     profile: Annotated[Profile | None, BeforeValidator(read_switch)] = Field(
         default=None,
         description="save a torch.profiler trace of a few training steps with the run. Write true, or a mapping that "

@@ -137,7 +137,8 @@ class Ranked(Texts):
     def select(self, outputs, batch):
         return outputs[:, 0]
 
-    def summary(self, metrics):
+    @staticmethod
+    def summary(metrics):
         scores = metrics["scores"]
         return {"trend": float((scores * torch.linspace(0, 1, len(scores))).mean()), "zeros": int(metrics["counts"][0])}
 

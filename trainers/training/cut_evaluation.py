@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from dis import get_instructions
 from functools import partial
+from inspect import ismethod
 from math import ceil, fsum
 from typing import Any
 
@@ -15,9 +15,8 @@ from torch import Tensor, nn
 from ripieno._shared.pass_sizes import EVALUATION
 from ripieno.trainers.errors import ModelUnsupported
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.metric_accumulation import MetricState
+from ripieno.trainers.tasks.metric_accumulation import MetricState, has_summary
 from ripieno.trainers.tasks.metrics import Each, Total, Weighted
-from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.training.batch_cutting import BatchCutter
 from ripieno.trainers.training.batch_inspection import find_batch_dependence, list_shapes
 from ripieno.trainers.training.cutting_probe import Compute, Obstacle, choose_extremes, choose_triples, compare_cuts
@@ -60,8 +59,8 @@ class CutEvaluation:
         compute = context.task._compute
         if context.ranks or compute.shards_weights or (compute.compile and not compute.compile.dynamic):
             return None  # ranks need equally many passes, and each new shape may be compiled
-        if _may_count(context.task):
-            return None
+        if has_summary(context.task) and ismethod(context.task.summary):
+            return None  # it may read a meter in `self`, which would also count the compared samples
         if (costs := context.open_costs(split)) is None or module.training or find_batch_dependence(module):
             return None
         return cls(context, module, split, costs)
@@ -184,14 +183,6 @@ class CutEvaluation:
         run = partial(try_choice, context, choose)
         chosen = remember_choice(context, (name, resident[0], self.costs, self._rows), run) if resident else run()
         return None if isinstance(chosen, str) else chosen
-
-
-def _may_count(task: Task) -> bool:
-    """Return whether `Task.summary` uses `self`. A meter in it would also count the compared samples."""
-    if (code := getattr(task.summary, "__code__", None)) is None or not code.co_varnames:
-        return True
-    loads = (one.argval for one in get_instructions(code) if "LOAD" in one.opname)
-    return any(code.co_varnames[0] in (names if isinstance(names, tuple) else [names]) for names in loads)
 
 
 def _run_checked(compute: Callable[[], Any], size: int, checks: dict[str, WeightCheck], *, is_first: bool) -> Any:
