@@ -100,6 +100,8 @@ class Net(nn.Module):
         if self.kind == "skip connection for some" and ids[0, 0] % 3 == 0:
             top = top + states[1]
         mask = 1 if "pooled padding" in self.kind else (ids != 0)[..., None]
+        if self.kind == "padding after a warm-up":
+            mask = mask | (self.steps.add_(self.training) > 6)
         return self.head(self.dropout((top * mask).sum(1)))
 
 

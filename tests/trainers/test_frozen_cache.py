@@ -11,10 +11,10 @@ from ripieno.trainers.errors import ModelUnsupported
 from ripieno.trainers.model_execution_options import ComputeOptions, FrozenCacheOptions
 from ripieno.trainers.models.model_construction import build_model
 from ripieno.trainers.rng_seeding import seed_rngs
-from ripieno.trainers.training.frozen_cache import cached_passes
+from ripieno.trainers.training.frozen_cache import admission, cached_passes
 from ripieno.trainers.training.frozen_cache.block_calls import FrozenBlocks
 from ripieno.trainers.training.frozen_cache.output_store import OutputStore
-from tests.support.frozen_block_tasks import MIDDLES, Apply, Texts
+from tests.support.frozen_block_tasks import MIDDLES, Apply, Scaled, Texts
 
 BATCH, EPOCHS, RATE = 8, 4, 0.05
 
@@ -85,7 +85,14 @@ def skipped(monkeypatch):
 
 
 OTHERS = ["trained embedding", "detached trained embedding", "skip connection", "skip connection for some", "hook"]
-OTHERS += ["pooled padding", "pooled padding, zero head", "augmentation", "left padding", "no lengths"]
+OTHERS += [
+    "padding after a warm-up",
+    "pooled padding",
+    "pooled padding, zero head",
+    "augmentation",
+    "left padding",
+    "no lengths",
+]
 
 
 @pytest.mark.parametrize("kind", [*MIDDLES, *OTHERS])
@@ -240,3 +247,47 @@ def test_samples_of_one_shape_are_computed_in_groups_where_no_bit_depends_on_the
         half = run_trial(make_context(EqualTexts()), end=1.5)[0]
         resumed = run_trial(make_context(EqualTexts()), inputs=half, start=1.5)[0]
         assert fingerprint(resumed["weights"]) == fingerprint(run_trial(context)[0]["weights"])
+
+
+def test_after_a_failed_audit_no_retry_or_evaluation_on_the_host_succeeds(tmp_path, monkeypatch):
+    other, context = make_context(Texts(), tmp_path), make_context(Texts(), tmp_path)
+    weights = {"weights": run_trial(other, end=1)[0]["weights"]}
+    monkeypatch.setattr(cached_passes, "AUDIT_EVERY", 6)
+    is_late = []
+    context.model({}).module.blocks[1].forward = lambda x: x.roll(1, 0) if len(x) > 1 and is_late else x
+    run_trial(context, end=1)
+    is_late.append(True)
+    for worker in (context, context, other):
+        with pytest.raises(ModelUnsupported, match="audit"):
+            run_trial(worker)
+    with pytest.raises(ModelUnsupported, match="audit"):
+        run_kind("evaluate", weights, {"model": {}, "split": "test", "start": 0, "count": 8}, other)
+
+
+class Mixing(Scaled):
+    def forward(self, states):
+        return states + self.scale * states.roll(1, 0)
+
+
+class Switched(Texts):
+    def model(self):
+        model = super().model()
+        model.blocks[1] = Mixing(0.0)
+        return model
+
+    def after_step(self, model, step):
+        model.blocks[1].scale.add_(0.1)
+
+
+def test_a_buffer_that_a_hook_changes_rules_out_the_cache_in_training():
+    cached = make_context(Switched())
+    got, expected = (run_trial(context)[0]["weights"] for context in (cached, Context(Switched(), 0)))
+    assert fingerprint(got) == fingerprint(expected)
+
+
+def test_by_default_large_trainable_parameters_are_not_copied_for_the_tests(monkeypatch):
+    monkeypatch.setattr(cached_passes, "MIN_FROZEN_PARAMETERS", 1)
+    monkeypatch.setattr(admission, "MAX_COPIED_BYTES", 100)
+    monkeypatch.setattr(admission, "isolate", None)
+    run_trial(context := make_context(Texts(), is_forced=False, epochs=100), end=1)
+    assert all("cache_frozen: true" in why for why in list_refusals(context))

@@ -23,6 +23,7 @@ from ripieno._shared.run_logging.scope import mute_logging
 from ripieno.trainers.data.batch_collation import load_samples, move_batch
 from ripieno.trainers.data.dataset_comparison import encode_content
 from ripieno.trainers.data.sharded_dataset import count_random_access
+from ripieno.trainers.models.batch_norm_statistics import find_batch_norms
 from ripieno.trainers.rng_seeding import save_rngs, seed_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.training.batch_inspection import list_shapes
@@ -50,6 +51,9 @@ MAX_CALLS = 8
 
 MAX_GROUP = {False: 8, True: 64}
 """The samples of equal shape that are computed together, on a CPU and on an accelerator."""
+
+MAX_COPIED_BYTES = 1 << 29
+"""By default, a model with more in trainable parameters and buffers is not tested, which takes four copies of them."""
 
 TRAINING_SHARE = 0.75  # of the budget
 GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
@@ -91,6 +95,11 @@ def admit(context: Context, model: nn.Module, split: Split, sized: SizedCompute,
     assert options is not None
     if any(isinstance(value, GENERATORS) for module in model.modules() for value in vars(module).values()):
         raise Unshared(PRIVATE_GENERATOR)
+    copied = (*(parameter for parameter in model.parameters() if parameter.requires_grad), *model.buffers())
+    if not options.is_forced and sum(tensor.nbytes for tensor in copied) > MAX_COPIED_BYTES:
+        raise Unshared(
+            "its tests would copy large trainable parameters or buffers. If they fit, set cache_frozen: true"
+        )
     size = max(n for n in (2, 3, 5) if n <= max(options.batch_size, 2)) if by_row else 2  # primes
     indices = torch.linspace(0, count_random_access(data) - 1, size, dtype=torch.float64).long()
     (batch, ragged), compute = _load_example(context, split, indices), partial(sized, size)
@@ -124,10 +133,22 @@ def admit(context: Context, model: nn.Module, split: Split, sized: SizedCompute,
     rows, example, trace = tested[0]
     if read := [name for name in trace.held if name in changed]:
         raise Unshared(f"they read the buffer {read[0]}, which changes")
+    if rows:
+        _require_no_late_change(context, model, rows, changed)
     tolerance = EXACT if torch.are_deterministic_algorithms_enabled() else audit.tolerance
     for is_noisy in (False, True) if rows and rows.padded else (False,):
         audit.require_same_result(rows, tolerance, is_noisy=is_noisy)
     return Admitted(found.blocks, rows, example, trace, size, found.products / found.all_products, size_bytes)
+
+
+def _require_no_late_change(context: Context, model: nn.Module, rows: RowLayout, changed: set[str]) -> None:
+    """Raise Unshared if a buffer could switch on a use of the padding or the batch later, when no test sees it."""
+    statistics = {id(buffer) for layer in find_batch_norms(model) for buffer in layer.buffers()}
+    for name, buffer in model.named_buffers():
+        if context.task._defines_hook("after_step"):
+            raise Unshared(f"after_step may change the buffer {name}, and with it what the model computes")
+        if rows.padded and name in changed and id(buffer) not in statistics:
+            raise Unshared(f"the buffer {name} changes, so the model may come to use their output for padding")
 
 
 def _find_rows(

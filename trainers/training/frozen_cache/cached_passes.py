@@ -48,6 +48,7 @@ AUDIT_SLACK = 10.0
 """An audit ends a run, so it allows more rounding than the tests before it."""
 
 MAX_TRACES = 256
+START_ANEW = "Start a new run with cache_frozen: false"
 
 
 class FrozenCache:
@@ -63,6 +64,7 @@ class FrozenCache:
         self, context: Context, model: nn.Module, split: Split, precision: Precision
     ) -> Callable[[Any, Tensor], Any] | None:
         """Return `start_loss` for a batch and its indices, without the frozen blocks. None if there is no such pass."""
+        self._require_trusted()
         reuse = self.decide_training(context, model, split, precision)
         if isinstance(reuse, str):
             return None
@@ -81,11 +83,17 @@ class FrozenCache:
         self, context: Context, model: nn.Module, split: Split, method: str, compute: SizedCompute
     ) -> SizedCompute:
         """Return `compute`, which calls this method of the task, without the frozen blocks if they pass the tests."""
+        self._require_trusted()
         reuse = "" if split is Split.TEST else self.decide(context, model, split, method, compute, by_row=False)
         if isinstance(reuse, str):
             return compute
         blocks = reuse.admitted.blocks
         return lambda size, batch: reuse.run(Audit(context, model, blocks, partial(compute, size), batch, None), size)
+
+    def _require_trusted(self) -> None:
+        """Fail all work after a failed audit. A retry or another trial would otherwise let the run succeed."""
+        if self.store.is_discredited():
+            raise ModelUnsupported(f"an audit found a wrong result from the cache of its frozen blocks. {START_ANEW}")
 
     @staticmethod
     def may_apply(context: Context, model: nn.Module) -> bool:
@@ -194,9 +202,10 @@ class Reuse:
                 self._audited_size = max(self._audited_size, samples)
                 return True
         if self._is_refused and samples <= self._audited_size:
+            audit.context.frozen_cache.store.discredit()
             raise ModelUnsupported(
                 f"its frozen blocks ({audit.blocks}) passed the tests for their cache, but an audit now shows that "
-                f"{why}. Start a new run with cache_frozen: false"
+                f"{why}. {START_ANEW}"
             )
         return False
 

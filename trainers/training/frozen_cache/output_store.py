@@ -32,7 +32,7 @@ class OutputStore:
     def __init__(self) -> None:
         self.make_folder: Callable[[], Path] | None = None
         self._database: sqlite3.Connection | None = None
-        self._has_warned = False
+        self._has_warned = self._is_discredited = False
 
     def open(self, budget_bytes: int) -> None:
         """Connect, unless connected."""
@@ -71,6 +71,19 @@ class OutputStore:
             self._database.execute("INSERT OR IGNORE INTO outputs VALUES (?, ?)", (key, b"".join(encode(stored))))
         except (sqlite3.Error, OverflowError) as error:
             self._report(error)
+
+    def discredit(self) -> None:
+        """Tell all processes of this store that a result from it was wrong."""
+        self._is_discredited = True
+        with suppress(sqlite3.Error):
+            if self._database is not None:
+                self._database.execute("PRAGMA user_version = 1")  # this needs no free page
+
+    def is_discredited(self) -> bool:
+        with suppress(sqlite3.Error):
+            if self._database is not None:
+                self._is_discredited |= self._database.execute("PRAGMA user_version").fetchone() == (1,)
+        return self._is_discredited
 
     def _report(self, error: Exception) -> None:
         code = getattr(error, "sqlite_errorcode", None)
