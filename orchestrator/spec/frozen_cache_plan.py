@@ -1,4 +1,4 @@
-"""What a stage will do with the cache of frozen blocks. It follows from the stored spec, so a resume decides alike."""
+"""A stage's options for the cache of frozen blocks. They follow from the stored spec, so a resume has the same."""
 
 from __future__ import annotations
 

@@ -14,11 +14,11 @@ from ripieno.trainers.training.worker_context import Context
 
 def report_frozen_cache(context: Context, plan: DryRunPlan, pair: ModelPair) -> None:
     """Log the decisions that the workers will come to for this model."""
-    cache, module, decisions = context.frozen_cache, pair.used.module, {}
+    cache, module = context.frozen_cache, pair.used.module
     if not cache.may_apply(context, module):
         return
     pair.used.load(pair.first)
-    decisions["training"] = cache.decide_training(context, module, Split.TRAIN, plan.precision)
+    decisions = {"training": cache.decide_training(context, module, Split.TRAIN, plan.precision)}
 
     def compute_metrics(size: int, batch: Any) -> Any:
         return context.task._bind_split(Split.VALIDATION).metrics(module, batch)

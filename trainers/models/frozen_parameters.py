@@ -98,7 +98,8 @@ class FrozenParameters:
             self.parameters[name].data = sources[name].to(self._device, copy=True)
         if stale and self._sums is not None:
             self._sums = sum_bits(self.parameters.values())
-        self._sources, self._overrides, self.verified = sources, overrides, False
+        self._sources, self._overrides = sources, overrides
+        self.verified = False
 
     def find_modified(self) -> Scalar:
         """Return the index of the first parameter that was modified since `load`, or -1."""

@@ -76,7 +76,9 @@ def _select_needed(names: set[str], tree: ast.Module) -> list[ast.AST]:
 
 def _follow_imports(first: str, select: Callable[[ast.Module], list[ast.AST]]) -> set[str]:
     """Return the modules that the selected parts of a user's module import, also through others. Raises _Unknown."""
-    folders, waiting, imported, count = list_user_folders(), [first], set[str](), 0
+    folders = list_user_folders()
+    waiting, imported = [first], set[str]()
+    count = 0
     while waiting:
         if not (name := waiting.pop()) or name in imported:
             continue

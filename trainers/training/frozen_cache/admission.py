@@ -69,7 +69,7 @@ class Admitted:
 
     Attributes:
         rows: None if whole batches are reused.
-        example: Inputs whose `trace` is rehearsed before each reuse.
+        example: Inputs whose `trace` is checked before each reuse.
         samples: The size of the tested batch.
         share: The blocks' share of a forward pass's multiplications.
         size_bytes: The estimated size of a split's outputs.
@@ -172,7 +172,7 @@ def _test_alone(
     alone, trace = blocks.record(model, example)
     if saved.restore():
         raise Unshared("the forward pass changes an attribute or adds a hook before they end")
-    blocks.rehearse(model, list_held(model), example, trace)
+    blocks.require_trace(model, list_held(model), example, trace)
     if rows is None:
         require_close(alone, outputs, audit.tolerance, "they give another output in each pass")
         return None, example, trace

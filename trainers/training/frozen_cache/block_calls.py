@@ -18,7 +18,13 @@ from torch import Tensor, nn
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
 
 from ripieno.trainers.rng_seeding import save_rngs
-from ripieno.trainers.training.frozen_cache.operator_traces import CONSTANTS, Recorder, Rehearsal, Repetition, Unshared
+from ripieno.trainers.training.frozen_cache.operator_traces import (
+    CONSTANTS,
+    OperatorCheck,
+    Recorder,
+    ShapeOnlyPass,
+    Unshared,
+)
 
 MASK = "attention_mask"
 REORDERED = "they are not called in the same order in every pass"
@@ -177,20 +183,22 @@ class FrozenBlocks:
 
     def repeat(self, model: nn.Module, inputs: Sequence[Tensor], trace: Trace) -> list[Tensor]:
         """Return the outputs of `record` sooner, for inputs whose shapes have this trace. Raises Unshared."""
-        repetition = Repetition(trace.steps)
-        outputs, _ = self._run_blocks(model, [tensor.clone() for tensor in inputs], repetition)
-        if any(repetition.remaining):
+        check = OperatorCheck(trace.steps)
+        outputs, _ = self._run_blocks(model, [tensor.clone() for tensor in inputs], check)
+        if any(check.remaining):
             raise Unshared(REORDERED)
         return outputs
 
-    def rehearse(self, model: nn.Module, held: Mapping[str, Tensor], inputs: Sequence[Tensor], trace: Trace) -> None:
+    def require_trace(
+        self, model: nn.Module, held: Mapping[str, Tensor], inputs: Sequence[Tensor], trace: Trace
+    ) -> None:
         """Raise Unshared unless these inputs would give this trace now. Nothing is computed."""
-        rehearsal = Rehearsal(held, trace.steps)
-        if self._run_blocks(model, inputs, rehearsal)[1] != trace.output or any(rehearsal.remaining):
+        shape_only = ShapeOnlyPass(held, trace.steps)
+        if self._run_blocks(model, inputs, shape_only)[1] != trace.output or any(shape_only.remaining):
             raise Unshared(REORDERED)
 
     def _run_blocks(
-        self, model: nn.Module, inputs: Sequence[Tensor], watch: Recorder | Rehearsal | Repetition
+        self, model: nn.Module, inputs: Sequence[Tensor], watch: Recorder | ShapeOnlyPass | OperatorCheck
     ) -> tuple[list[Tensor], str]:
         reached: list[Tensor] = []
 
@@ -208,8 +216,8 @@ class FrozenBlocks:
                 self._call_owner(model, inputs, stop_at_last)
         except _Reached:
             pass
-        text = "" if isinstance(watch, Repetition) else " ".join([watch.encode(tensor, []) for tensor in reached])
-        outputs = [] if isinstance(watch, Rehearsal) else [tensor.detach().clone() for tensor in reached]
+        text = "" if isinstance(watch, OperatorCheck) else " ".join([watch.encode(tensor, []) for tensor in reached])
+        outputs = [] if isinstance(watch, ShapeOnlyPass) else [tensor.detach().clone() for tensor in reached]
         reached.clear()
         if save_rngs(inputs[0].device) != generators:
             raise Unshared("they draw random numbers")
@@ -229,7 +237,8 @@ class FrozenBlocks:
         self, model: nn.Module, inputs: Sequence[Tensor], handle: Callable[[int, Callable[[], Any]], Any]
     ) -> Any:
         """Call the owner. `handle` gets the position of each of `names` as it is called, and the call."""
-        positions, is_inside, is_done = count(), False, False
+        positions = count()
+        is_inside = is_done = False
 
         def enter(name: str, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
             nonlocal is_inside, is_done

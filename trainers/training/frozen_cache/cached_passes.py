@@ -72,9 +72,8 @@ class FrozenCache:
         costs = context.sample_costs() if rows and rows.padded and rows.mask is None else None
 
         def run(batch: Any, indices: Tensor) -> Any:
-            compute, own = partial(_start_loss, context, model, precision, len(indices)), None
-            if costs is not None:
-                own = costs[indices]
+            compute = partial(_start_loss, context, model, precision, len(indices))
+            own = None if costs is None else costs[indices]
             return reuse.run(Audit(context, model, reuse.admitted.blocks, compute, batch, own), len(indices))
 
         return run
@@ -156,7 +155,9 @@ class Reuse:
         self.admitted, self._changing = admitted, list_self_modifying(model)
         self._traces: dict[Hashable, tuple[bytes, tuple[str, ...]]] = {}  # those that this model is known to follow
         self._outlines: dict[Hashable, int] = {}
-        self._passes, self._audited_size, self._is_refused = 0, admitted.samples, False
+        self._passes = 0
+        self._audited_size = admitted.samples
+        self._is_refused = False
 
     def run(self, audit: Audit, samples: int) -> Any:
         """Return the result of the audit's pass. One that leaves the tested path is undone, and repeated plainly."""
@@ -212,10 +213,11 @@ class Reuse:
     @_disable_current_modes()  # another watch of the pass could change the rounding
     def _fetch(self, audit: Audit, inputs: list[Tensor]) -> list[Tensor]:
         """Return the blocks' outputs for a batch. Raises Unshared."""
-        context, held, rows = audit.context, list_held(audit.model), self.admitted.rows
+        context, rows = audit.context, self.admitted.rows
+        held = list_held(audit.model)
         assert context.task._compute.frozen_cache is not None
         context.frozen_cache.store.open(context.task._compute.frozen_cache.budget_bytes)
-        audit.blocks.rehearse(audit.model, held, self.admitted.example, self.admitted.trace)
+        audit.blocks.require_trace(audit.model, held, self.admitted.example, self.admitted.trace)
         settings = machine(context.device), torch.backends.cuda.matmul.fp32_precision, context.task._compute.tf32
 
         @cache
@@ -257,7 +259,7 @@ class Reuse:
         for number, inputs in enumerate(entries):
             if (shapes := (size, _list_shapes(inputs))) not in self._traces and (trace := shared.traces.get(shapes)):
                 with suppress(Unshared):  # it is another model's
-                    audit.blocks.rehearse(audit.model, held, stack([number]), trace)
+                    audit.blocks.require_trace(audit.model, held, stack([number]), trace)
                     self._follow(shapes, trace)
             stored = shared.store.read(make_key(number, *self._traces[shapes])) if shapes in self._traces else None
             if stored is None:

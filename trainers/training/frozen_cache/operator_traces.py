@@ -243,7 +243,7 @@ class Recorder(_Watch):
         return None if _locate(value) is None else _Made(value.shape, value.stride(), value.dtype, value.device)
 
 
-class Rehearsal(_Watch):
+class ShapeOnlyPass(_Watch):
     """Runs the Python code of a pass without its arithmetic. Raises Unshared where it leaves the recorded steps.
 
     Args:
@@ -278,8 +278,8 @@ class Rehearsal(_Watch):
         return described
 
 
-class Repetition(_Watch):
-    """Runs a pass whose constants a `Rehearsal` has checked. Raises Unshared where it calls another operator."""
+class OperatorCheck(_Watch):
+    """Runs a pass whose constants a `ShapeOnlyPass` has checked. Raises Unshared where it calls another operator."""
 
     def __init__(self, steps: Iterable[tuple[str, Any]]) -> None:
         super().__init__({})

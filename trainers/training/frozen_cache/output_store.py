@@ -17,7 +17,7 @@ from ripieno.trainers.tensors.safetensors_encoding import decode, encode
 
 PAGE_BYTES = 1 << 14
 BUSY_S = 2.0
-"""How long a write waits for another worker's. The value is then left out."""
+"""The timeout of a write while another worker writes. After it, the value is not stored."""
 
 
 class OutputStore:

@@ -1,4 +1,4 @@
-"""What a pass may change in a model and its task, saved cheaply enough for every step."""
+"""A copy of the attributes and buffers of a model and its task, cheap enough to take in every step."""
 
 from __future__ import annotations
 
