@@ -63,6 +63,9 @@ class Stream:
     def synchronize(self) -> None:
         self.record_event().synchronize()
 
+    def is_capturing(self) -> bool:
+        return False
+
     def follows(self, stream: Stream, tick: int) -> bool:
         return stream is self or max(self.clock.get(stream, 0), _completed.get(stream, 0)) >= tick
 
