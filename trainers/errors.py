@@ -444,6 +444,15 @@ class BatchDivided(TrainersError):
         return self.notice
 
 
+class WeightReadLate(TrainersError):
+    """A loss had the weight 0, which was read from the device only after its gradient had been used."""
+
+    def __str__(self) -> str:
+        return (
+            "Task.loss has counted no target in a batch, so the latest steps are repeated without that batch's update"
+        )
+
+
 class Interrupted(TrainersError):
     """A work item was canceled after `done` of `total` micro-batches. This is not a failure."""
 

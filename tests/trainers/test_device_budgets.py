@@ -10,10 +10,11 @@ import torch
 
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runtime.workers.work_item_execution import run_operation
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
 from ripieno.testing.local_launcher import LocalProcesses
-from ripieno.trainers import Context, Weighted, fingerprint, run_kind
+from ripieno.trainers import Context, Weighted, fingerprint
 from ripieno.trainers.errors import ModelChanged, NonFinite
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.gradient_averaging import average
@@ -36,7 +37,7 @@ ADAMW = {"name": "adamw", "lr": 0.01}
 def prepare(model, task=Layers):
     """Return the first weights, their size, and contexts on the CPU and on the device."""
     on_cpu, on_device = Context(task(), 0), Context(task(), 0, standin.get_device())
-    weights = run_kind("init", {}, {"model": model}, on_cpu)[0]["weights"]
+    weights = run_operation("init", {}, {"model": model}, on_cpu)[0]["weights"]
     on_device.model(model)
     return weights, sum(one.nbytes for name, one in weights.items() if name != "frozen"), on_cpu, on_device
 
@@ -55,7 +56,7 @@ def require_same_outputs(found, expected):
 @pytest.mark.parametrize("model", [{"depth": 50}, {"depth": 8, "frozen": 7}, {"depth": 8, "norm": True}])
 def test_a_central_gradient_copies_the_trained_weights_once_each_way(model):
     weights, size, on_cpu, on_device = prepare(model)
-    gradient = partial(run_kind, "gradient", {"weights": weights}, gradient_params(model))
+    gradient = partial(run_operation, "gradient", {"weights": weights}, gradient_params(model))
     for _ in range(2):
         with standin.measure() as used:
             found = gradient(on_device)
@@ -77,7 +78,7 @@ def test_frozen_weights_from_a_checkpoint_move_once_and_are_restored_after_a_mod
     other = {**weights, "frozen.2.0.weight": torch.full((64, 64), 0.01)}
     moved = []
     for value in (other, {name: one.clone() for name, one in other.items()}, weights, weights):
-        gradient = partial(run_kind, "gradient", {"weights": value}, gradient_params(model))
+        gradient = partial(run_operation, "gradient", {"weights": value}, gradient_params(model))
         with standin.measure() as used:
             found = gradient(on_device)
         moved.append(used.to_device_bytes - size - BATCH_BYTES)
@@ -93,7 +94,7 @@ def test_a_parameter_that_the_forward_pass_modifies_is_named_also_at_the_retry(f
     weights, _, on_cpu, on_device = prepare(model, Clamping)
     request = msgspec.convert(params := gradient_params(model), GradientParams)
     with pytest.raises(ModelChanged, match=r"2\.0\.weight"):
-        run_kind("gradient", {"weights": weights}, params, on_device)
+        run_operation("gradient", {"weights": weights}, params, on_device)
     for context in (on_cpu, on_device):
         replica = Replica.load({"weights": weights}, context.device)
         for _ in range(2):
@@ -112,15 +113,16 @@ class PartlyLabeled(Layers):
         return Weighted((losses * counted).sum() / counted.sum(), counted.sum())
 
 
-@pytest.mark.parametrize(("below", "micro_batch_size", "syncs"), [(5, None, 2), (0, None, 3), (2, 4, 12)])
+@pytest.mark.parametrize(("below", "micro_batch_size", "syncs"), [(5, None, 2), (9, 4, 2), (0, None, 3), (2, 4, 12)])
 def test_loss_weights_on_the_device_give_the_values_of_the_cpu(below, micro_batch_size, syncs):
     PartlyLabeled.below = below
     weights, _, on_cpu, on_device = prepare({}, PartlyLabeled)
     params = gradient_params({}, micro_batch_size=micro_batch_size)
-    with standin.measure() as used:
-        found = run_kind("gradient", {"weights": weights}, params, on_device)
+    for _ in range(2):  # the first weight of 0 is found late, and the work starts again
+        with standin.measure() as used:
+            found = run_operation("gradient", {"weights": weights}, params, on_device)
+        require_same_outputs(found, run_operation("gradient", {"weights": weights}, params, on_cpu))
     assert used.syncs <= syncs
-    require_same_outputs(found, run_kind("gradient", {"weights": weights}, params, on_cpu))
 
 
 def make_work(kind, model, steps):
@@ -138,16 +140,15 @@ def make_work(kind, model, steps):
 def test_work_of_several_steps_moves_the_model_once_and_then_only_batches(kind, state, up):
     model = {"depth": 12, "frozen": 2, "norm": True}
     weights, size, on_cpu, on_device = prepare(model)
-    outputs, _ = run_kind(kind, {"weights": weights}, make_work(kind, model, 1), on_cpu)
+    outputs, _ = run_operation(kind, {"weights": weights}, make_work(kind, model, 1), on_cpu)
     inputs, used = {"weights": weights, **({state: outputs[state]} if state else {})}, {}
     for steps in (2, 5):
         with standin.measure() as used[steps]:
-            found = run_kind(kind, inputs, make_work(kind, model, steps), on_device)
-    require_same_outputs(found, run_kind(kind, inputs, make_work(kind, model, 5), on_cpu))
+            found = run_operation(kind, inputs, make_work(kind, model, steps), on_device)
+    require_same_outputs(found, run_operation(kind, inputs, make_work(kind, model, 5), on_cpu))
     assert used[5].to_device_bytes - used[2].to_device_bytes == 3 * BATCH_BYTES
-    assert used[5].to_host_bytes - used[2].to_host_bytes <= 3 * 16
-    assert used[5].syncs - used[2].syncs <= 3 * 2
-    assert used[2].syncs <= 2 * 2 + 4
+    assert used[5].to_host_bytes - used[2].to_host_bytes <= 3 * 24
+    assert used[5].syncs == used[2].syncs <= 5
     assert used[2].to_device_bytes <= up * size + 2 * BATCH_BYTES
     assert used[2].to_host_bytes <= up * size + SCALARS
 
@@ -168,7 +169,7 @@ def test_trials_leave_no_model_on_the_device(task):
     peaks = []
     for first, depth in enumerate([4, 4, 4, 3, 4, 4]):
         with standin.measure() as used:
-            run_kind("trial", {}, make_work("trial", {"depth": depth}, 1) | {"first": first}, context)
+            run_operation("trial", {}, make_work("trial", {"depth": depth}, 1) | {"first": first}, context)
         peaks.append(used.peak_bytes)
     assert max(peaks[2:]) <= peaks[1]
 

@@ -13,6 +13,7 @@ from torch.utils.data import Dataset, Subset, TensorDataset, default_collate
 from ripieno._shared.run_logging.data_files import reading_data
 from ripieno.trainers.data.image_dataset import Images
 from ripieno.trainers.tasks.huggingface_rows import RowInvalid
+from ripieno.trainers.tensors.device_transfer import pin_for
 
 CPU = torch.device("cpu")
 
@@ -96,5 +97,7 @@ def count_elements(batch: Any) -> int:
 
 def _move_to(part: Any, device: torch.device) -> Any:
     if isinstance(part, Tensor):
-        return part.to(device, non_blocking=True)
+        # A copy from pageable memory would wait for the kernels of the previous step.
+        is_pageable = type(part) is Tensor and part.is_cpu and part.layout is torch.strided and not part.is_pinned()
+        return (pin_for(part, device) if is_pageable else part).to(device, non_blocking=True)
     return part.to(device) if hasattr(part, "to") else part

@@ -137,17 +137,17 @@ class ZeroStep(GangStep):
         return cast(ZeroBackend, self.model.engine)
 
     def apply_gradient(self, progress: float = 1.0) -> None:
-        self._engine.step(self.scale * self._shares.total)
+        self._engine.step(self.scale * float(self._shares.total))
 
     def zero_grad(self) -> None:
         if self._engine.has_gradient:  # without retries, the work item has failed and the weights do not matter
-            (self._engine.discard if self._retries else self._engine.step)()
+            (self._engine.discard if self._scales_loss else self._engine.step)()
 
     def _backward(self, loss: Tensor) -> None:
-        self._engine.checks_overflow = self._retries
+        self._engine.checks_overflow = self._scales_loss
         self._engine.backward(loss)
 
-    def _divide(self, divisor: float) -> None:
+    def _divide(self, divisor: Scalar) -> None:
         pass
 
     def _find_overflow(self) -> Scalar:
@@ -165,18 +165,21 @@ class _GangShares(Shares):
     def __init__(self, samples: int, ranks: Ranks, context: Context) -> None:
         super().__init__(samples)
         self._ranks, self._context, self.interrupted = ranks, context, False
+        self._unit = 0.0  # the weight of the first micro-batch that has any, on all ranks
 
     def add(self, loss: Tensor, weight: Scalar, samples: int, reported: float | None = None) -> float:
         own = check_weight("Task.loss", weight) if samples else 0.0
         counted = reported if samples and reported else 0.0
         sent = torch.tensor([loss.detach() * own if own else 0.0, own, float(self._context.interrupted()), counted])
         loss_sum, whole, interrupted, counted = self._ranks.all_reduce_sum(sent).tolist()
-        self._reported = (self._reported or 0.0) + counted
-        self._weight, self._unit, self.interrupted = float(self._weight) + whole, self._unit or whole, interrupted > 0
+        self.interrupted = interrupted > 0
+        self._reported += counted
+        self._weight += whole
+        self._unit = self._unit or whole
         if not self._unit:
             return 0.0
-        self.total = float(self._weight) / self._unit
-        self._losses.append((loss_sum / self._unit, 1.0))
+        self.total = self._weight / self._unit
+        self._loss += loss_sum / self._unit
         return own * self._ranks.size / self._unit
 
 

@@ -231,16 +231,23 @@ class QuorumAllReduce(Votes):
             self.checksum = None
             raise ReplicasDiffer("the workers have different weights")
 
-    def _fill_ballot(self, rule: Rule, withdrawn: Sequence[Pass]) -> Ballot:
-        now_s = perf_counter()
-        running = None if self._running and self._running.ended else self._running
-        busy_s = now_s - running.started_s if running and running.started_s else 0.0
-        if running and busy_s > running.hang_s:
+    def time_running_pass(self) -> tuple[Pass | None, float]:
+        """Return this member's running pass and its age. Any thread may call this. Raises BackwardTimeout."""
+        running = self._running
+        if running is None or running.ended or running.started_s is None:
+            return None, 0.0
+        busy_s = perf_counter() - running.started_s
+        if busy_s > running.hang_s:
             running.error = BackwardTimeout(
                 f"a gradient has taken over {running.hang_s:.3g} s; check the task for hangs"
             )
             self.failed = running
             raise running.error
+        return running, busy_s
+
+    def _fill_ballot(self, rule: Rule, withdrawn: Sequence[Pass]) -> Ballot:
+        now_s = perf_counter()
+        running, busy_s = self.time_running_pass()
         self.failed = next((own for own in self._passes if own.error), self.failed)
         ready = [own for own in self._passes if not (own.is_pending or own.error or own in withdrawn)]
         late = [own.describe() for own in self._dropped if own.ended]

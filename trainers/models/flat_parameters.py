@@ -83,6 +83,7 @@ class FlatModel:
         self._own = {name: _get_buffer(slots[name]) for name in self.layout.buffers}
         self._forms = {name: [_get_shape_and_dtype(buffer)] for name, buffer in self._own.items()}
         self._modules = list(self.module.modules())
+        self._modes: list[bool] = []  # each module's `training` after the latest `load`
         self._own_train = any(
             type(child).train is not nn.Module.train or "train" in vars(child) for child in self._modules
         )
@@ -134,6 +135,17 @@ class FlatModel:
             self._frozen.load({name: value for name, value in overrides if name in self._frozen.parameters})
         self._quantized.load(weights, self.layout.frozen)
         self.load_buffers(weights)
+        self._modes = self._list_modes()
+
+    def follow(self, weights: Tensors) -> bool:
+        """Take over an optimizer's step on the shared weights, after `store_buffers`. False: call `load` instead.
+
+        Cost: Unlike `load`, it reads no weight and calls no module's `train`.
+        """
+        return self._list_modes() == self._modes and self._storage.follow(weights[PARAMETERS])
+
+    def _list_modes(self) -> list[bool]:
+        return [child.training for child in self._modules]
 
     def run_checking_base_once[T](self, weights: Tensors, work: Callable[[], T]) -> T:
         """Return `work()`, which loads many weights with the frozen parameters of `weights`, and may be repeated.
@@ -174,6 +186,26 @@ class FlatModel:
                 _flush_copies(targets, sources)  # the module's own loading code may read its earlier buffers
                 self._replace_buffer(slot, name, value)
         _flush_copies(targets, sources)
+
+    def store_buffers(self, weights: Tensors) -> Tensors:
+        """Overwrite the buffers of the loaded `weights`. If a pass has replaced or resized one, return copies instead.
+
+        Raises:
+            ModelChanged: See `buffers`.
+        """
+        copies: dict[torch.dtype, tuple[list[Tensor], list[Tensor]]] = {}  # one kernel copies tensors of one dtype
+        for slot, name in self._buffers:
+            own = self._own[name]
+            stored = weights[BUFFER + name]
+            if slot.table.get(slot.key) is not own or own.shape != stored.shape or own.dtype is not stored.dtype:
+                return {name: buffer.clone() for name, buffer in self.buffers()}
+            if slot.name == name:
+                targets, sources = copies.setdefault(own.dtype, ([], []))
+                targets.append(stored)
+                sources.append(own)
+        for targets, sources in copies.values():
+            _flush_copies(targets, sources)
+        return {}
 
     def weights(self, *, on_device: bool = False) -> Tensors:
         """Return a copy of the current weights, including in-place changes made by the module itself.
@@ -221,13 +253,23 @@ class FlatModel:
 
     def find_modified(self, weights: Tensors) -> dict[str, Scalar]:
         """Start `require_unchanged` without waiting for the device. Read the result for `require_unmodified`."""
+        return {PARAMETERS: self.find_modified_trained(weights), FROZEN: self._frozen.find_modified()}
+
+    def find_modified_trained(self, weights: Tensors) -> Scalar:
+        """Return the entry PARAMETERS of `find_modified`."""
         self._require_original_parameters()
-        return {PARAMETERS: self._storage.find_modified(weights[PARAMETERS]), FROZEN: self._frozen.find_modified()}
+        return self._storage.find_modified(weights[PARAMETERS])
+
+    def find_modified_frozen(self) -> dict[str, Scalar]:
+        """Do as `find_modified` for the frozen parameters, which any number of steps must leave unchanged."""
+        self._require_original_parameters()
+        return {FROZEN: self._frozen.find_modified()}
 
     def require_unmodified(self, found: Mapping[str, float]) -> None:
         """Raise ModelChanged if `find_modified` found a parameter. Other entries are ignored."""
-        number = int(found[FROZEN])
-        self._frozen.verified = number < 0
+        number = int(found.get(FROZEN, -1))
+        if FROZEN in found:
+            self._frozen.verified = number < 0
         if number >= 0:
             name = list(self._frozen.parameters)[number]
             raise ModelChanged(name, "is frozen, but was modified in the forward pass", BUFFER_HINT)
@@ -276,6 +318,14 @@ class FlatModel:
             if gradient is not None and gradient.layout is not torch.strided:
                 raise ModelUnsupported(f"{piece.name} has a sparse gradient; build its layer with sparse=False")
         return gradients
+
+    def take_flat_gradient(self) -> tuple[Tensor, frozenset[int]]:
+        """Return `take_gradients` as one tensor on the device, and the indices of the parameters that have zeros."""
+        gradients = self.take_gradients()
+        unused = frozenset(number for number, gradient in enumerate(gradients) if gradient is None)
+        for number in unused:
+            gradients[number] = torch.zeros_like(self._trained[number])
+        return torch._utils._flatten_dense_tensors(gradients), unused
 
     def buffers(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the current buffers under their keys in a weights value, without copying.

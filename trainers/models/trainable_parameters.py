@@ -32,6 +32,7 @@ class TrainedParameters:
         self._sizes = [parameter.numel() for parameter in parameters]
         self._shared: Tensor | None = None
         self._views: set[int] = set()  # indices of the storages that are views of `_shared`
+        self._copies: tuple[list[Tensor], list[Tensor]] = [], []  # the other storages, and their parts of it
         self._version: object = None
         self._sums: Tensor | None = None  # checksums of the loaded values, unless they can be compared directly
         self._set_storages([parameter.detach() for parameter in parameters])
@@ -51,13 +52,8 @@ class TrainedParameters:
         for parameter, storage, address in zip(self.parameters, self.storages, self._addresses, strict=True):
             if parameter.data_ptr() != address:
                 parameter.data = storage
-        if len(self._views) < len(self.storages):
-            into, sources = [], []
-            parts = pin_for(flat, self._device).split_with_sizes(self._sizes)
-            for number, (storage, row, part) in enumerate(zip(self.storages, self._rows, parts, strict=True)):
-                if number not in self._views:
-                    into.append(storage if row is None else row)
-                    sources.append(part.view(storage.shape) if row is None else part)
+        into, sources = self._pair_copies(flat) if version is None else self._copies
+        if into:
             torch._foreach_copy_(into, sources, non_blocking=self._device.type != "cpu")
         if version is None or version is not self._version:  # else a modification of `flat` would become the reference
             if self._device.type == "cpu" and not self._views:
@@ -65,6 +61,13 @@ class TrainedParameters:
             else:
                 self._sums = self._sum_bits() if sums is None else sums
         self._version = version
+
+    def follow(self, flat: Tensor) -> bool:
+        """Take over an in-place update of the shared `flat`, without new checksums. False: it is not the shared one."""
+        if flat is not self._shared:
+            return False
+        self.load(flat, self._version)
+        return True
 
     def align(self, flat: Tensor) -> Tensor:
         """Return `flat`, or on the CPU a copy of it that more parameters can be views of.
@@ -84,6 +87,7 @@ class TrainedParameters:
         if self._views:
             self._set_storages(self._copy_storages(self._views))
         self._shared, self._views = None, set()
+        self._copies = [], []
 
     def flatten(self) -> list[Tensor]:
         """Return each parameter's current data, flattened."""
@@ -120,6 +124,17 @@ class TrainedParameters:
             storages[number] = parts[number].as_strided(storages[number].shape, storages[number].stride())
         self._set_storages(storages)
         self._shared, self._views = flat, views
+        self._copies = self._pair_copies(flat)
+
+    def _pair_copies(self, flat: Tensor) -> tuple[list[Tensor], list[Tensor]]:
+        """Return the storages that are not views of `flat`, and their parts of it."""
+        into, sources = [], []
+        parts = pin_for(flat, self._device).split_with_sizes(self._sizes)
+        for number, (storage, row, part) in enumerate(zip(self.storages, self._rows, parts, strict=True)):
+            if number not in self._views:
+                into.append(storage if row is None else row)
+                sources.append(part.view(storage.shape) if row is None else part)
+        return into, sources
 
     def _set_storages(self, storages: list[Tensor]) -> None:
         for parameter, storage in zip(self.parameters, storages, strict=True):

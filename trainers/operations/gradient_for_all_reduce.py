@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from functools import partial
 from math import isfinite
 
+import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
@@ -26,6 +27,7 @@ from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.training_step import (
     BatchResult,
     TrainingStep,
+    match_divisor,
 )
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.weight_checksums import WeightChecksums
@@ -67,7 +69,7 @@ def stream_gradient(
     step.measure = partial(_measure, model, weights, rough=request.rough_norm)
     stopwatch: Stopwatch | None = None  # started by the announcement
 
-    def before_last_backward(result: BatchResult, divisor: float) -> None:
+    def before_last_backward(result: BatchResult, divisor: Scalar | None) -> None:
         nonlocal stopwatch
         if announce is not None and isfinite(result.loss):
             publisher.register_hooks(hooks, divisor)
@@ -83,7 +85,7 @@ def stream_gradient(
     step.before_last = before_last_backward if announce is not None and step.precision != "float16" else None
     model.load(weights, share=True, sums=checksums.sum_parameters(weights, model.layout) if checksums else None)
     rewards = select_subnet(request.subnet, model, context)
-    with request.get_rng_context(context).randomness(), ExitStack() as hooks:
+    with context.randomness(request.chance), ExitStack() as hooks:
         try:
             result = step.compute_gradient(indices)
         finally:
@@ -111,8 +113,8 @@ class _Publisher:
         self._model, self._gradient, self._between_parameters = model, gradient, between_parameters
         self._published: dict[int, tuple[Tensor, int]] = {}  # each tensor and its expected final version
 
-    def register_hooks(self, hooks: ExitStack, divisor: float) -> None:
-        """Publish the gradients, divided by `divisor`, until `hooks` is closed."""
+    def register_hooks(self, hooks: ExitStack, divisor: Scalar | None) -> None:
+        """Publish the gradients, divided by `divisor` if there is one, until `hooks` is closed."""
         handles: list[RemovableHandle] = []
         hooks.callback(_remove_hooks, handles)
         for number, parameter in self._model.trained.items():
@@ -124,13 +126,15 @@ class _Publisher:
             if final[number] is not tensor or tensor._version != version:
                 raise OverlapUnsafe(self._model.layout.pieces[number].name)
 
-    def _publish(self, number: int, divisor: float, parameter: Tensor) -> None:
+    def _publish(self, number: int, divisor: Scalar | None, parameter: Tensor) -> None:
         self._between_parameters()
         if self._gradient.dropped:
             raise Interrupted(0, 1)
         if number not in self._published and (tensor := parameter.grad) is not None:
-            self._published[number] = tensor, tensor._version + (divisor != 1)
-            self._gradient.publish(number, tensor if divisor == 1 else tensor / divisor)
+            self._published[number] = tensor, tensor._version + (divisor is not None)
+            if divisor is not None:
+                tensor = torch.div(tensor, match_divisor(divisor, tensor), out=torch.empty_like(tensor))
+            self._gradient.publish(number, tensor)
 
 
 def _remove_hooks(handles: Sequence[RemovableHandle]) -> None:

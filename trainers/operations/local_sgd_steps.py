@@ -26,7 +26,6 @@ from ripieno.trainers.training.scheduled_options import compute_scheduled_option
 from ripieno.trainers.training.training_step import (
     BackwardOptions,
     Batch,
-    BatchResult,
     TrainingStep,
     combine_results,
 )
@@ -111,19 +110,23 @@ def run_local_steps(inputs: Mapping[str, Tensors], params: Mapping[str, Json], c
 
 def take_local_steps(step: TrainingStep, request: LocalStepsParams) -> tuple[dict[str, float], set[int]]:
     """Train until done or canceled. Return the metrics, and the indices of the parameters that had a gradient."""
-    context, results, used = step.context, list[BatchResult](), set[int]()
+    context, used = step.context, set[int]()
     options = (
         compute_scheduled_options(context, request.scheduled, request.optimizer, request.model)
         if request.scheduled
         else None
     )
-    with step.seed_rngs(context.work_id if request.chance is None else request.chance):
-        for result in step.run(Batch(indices, request.progress, options) for indices in request.batches(context)):
-            results.append(result)
+
+    def iter_batches() -> Iterator[Batch]:
+        for indices in request.batches(context):
+            yield Batch(indices, request.progress, options)
             used.update(number for number, parameter in enumerate(step.parameters) if parameter.grad is not None)
             step.interruptible = False  # half a step would leave its trace in the buffers
             if step.is_interrupted():
-                break
+                return
+
+    with step.seed_rngs(context.work_id if request.chance is None else request.chance):
+        results = list(step.run(iter_batches()))
     metrics = make_metrics(step, combine_results(results), 0.0) | {"steps": float(len(results))}
     if request.optimizer["name"].lower() == "sgd" and type(step.optimizer) is optim.SGD:
         group = step.optimizer.param_groups[0]

@@ -41,8 +41,10 @@ EXACT_DTYPES = frozenset((torch.float32, torch.float64))
 CACHE_ELEMENTS = 1 << 18
 """Elements that an elementwise optimizer steps at a time on the CPU, so that its passes stay in the cache."""
 
+DEVICE_ELEMENTS = 1 << 26
 DEVICE_PORTIONS = 16
-"""The most portions on an accelerator. They bound the optimizer's temporaries, and each costs kernel launches."""
+"""The least size and the most portions on an accelerator. They bound the optimizer's temporaries, but each takes the
+host 0.1 ms."""
 
 KERNEL_OPTIONS = frozenset(("foreach", "fused"))
 """Options that select other torch kernels, for which parameters are not flattened."""
@@ -282,7 +284,7 @@ class Stepper:
         """Create the optimizers for these spans: about one per CACHE_ELEMENTS, and equally many for each core."""
         size, dtype = self._layout.size, self._layout.dtype
         flat = torch.zeros(size, dtype=dtype) if self._custom else torch.empty(size, dtype=dtype)  # only for the shapes
-        parts = size // CACHE_ELEMENTS if self._joined else 1
+        parts = size // (CACHE_ELEMENTS if self._on_cpu else DEVICE_ELEMENTS) if self._joined else 1
         if self._on_cpu and not self._custom:
             threads = count_useful_threads(size)
             parts = ceil(max(parts, 1) / threads) * threads

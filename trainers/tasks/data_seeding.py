@@ -18,6 +18,7 @@ from ripieno.trainers.rng_seeding import restore_rngs, save_rngs, seed_shared_rn
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.task_arguments import convert_task_args
 from ripieno.trainers.tasks.task_base_class import Task
+from ripieno.trainers.tasks.task_on_device import view_on_host
 
 CPU = torch.device("cpu")
 HAS_LOADED = "_ripieno_has_loaded"
@@ -31,6 +32,7 @@ def seed_data(task: Task, device: torch.device = CPU) -> AbstractContextManager[
 
 def load_split(task: Task, split: Split, device: torch.device = CPU) -> Dataset[Any]:
     """Call `Task.data` with the data seed."""
+    task = view_on_host(task)
     vars(task)[HAS_LOADED] = True
     with seed_data(task, device), reading_data():
         return task.data(split)
@@ -45,6 +47,7 @@ def call_model(task: Task, arguments: Mapping[str, Any]) -> nn.Module:
     Raises:
         SecretUnset: The environment lacks such a secret.
     """
+    task = view_on_host(task)
     try:
         resolved = resolve_references(dict(arguments))
     except KeyError as error:

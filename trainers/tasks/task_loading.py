@@ -28,6 +28,7 @@ from ripieno.trainers.tasks.task_arguments import (
     resolve_task_args,
 )
 from ripieno.trainers.tasks.task_base_class import Task
+from ripieno.trainers.tasks.task_on_device import view_on_host
 from ripieno.trainers.user_code_exit_guard import intercept_exits
 
 
@@ -96,7 +97,7 @@ def find_other_task_args(task: Task, model: Mapping[str, Any]) -> dict[str, Any]
 def vary_task(task: Task, task_args: Mapping[str, Any]) -> Task:
     """Return a new instance of a task's class with other arguments. Raises TaskArgumentsInvalid."""
     with reading_data():
-        varied = _create_task(type(task), task_args, replace(task._compute, task_args=dict(task_args)))
+        varied = _create_task(type(view_on_host(task)), task_args, replace(task._compute, task_args=dict(task_args)))
     if task.previous is not None:
         varied.previous = task.previous
     return varied

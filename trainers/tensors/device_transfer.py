@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
-from typing import TypeAlias
+from typing import TypeAlias, TypeGuard
 
 import torch
 from torch import Tensor
@@ -12,16 +12,68 @@ from torch import Tensor
 Scalar: TypeAlias = float | Tensor
 """A number, or a tensor of one element that has not been read from its device yet."""
 
+GROUP_STEPS = 15
+
 
 def read_scalars[K](scalars: Mapping[K, Scalar]) -> dict[K, float]:
     """Return the scalars as floats, with one wait if any of them is on an accelerator."""
-    unread = {
-        key: value.detach().reshape(()).double()
-        for key, value in scalars.items()
-        if type(value) not in (float, bool) and isinstance(value, Tensor) and not value.is_cpu  # the first is faster
-    }
+    unread = {key: value.detach().reshape(()).double() for key, value in scalars.items() if _is_on_device(value)}
     read = dict(zip(unread, torch.stack(list(unread.values())).tolist(), strict=True)) if unread else {}
     return {key: read[key] if key in read else float(value) for key, value in scalars.items()}
+
+
+class Backlog[T]:
+    """The scalars of consecutive steps, which are read from their device in groups.
+
+    A full group is copied in the background, and awaited only once the next step's kernels are queued. The device thus
+    always has work, and each value is known at most GROUP_STEPS steps after its own.
+    """
+
+    def __init__(self) -> None:
+        self._steps: list[tuple[T, Mapping[str, Scalar]]] = []
+        self._sent: list[tuple[T, Mapping[str, Scalar]]] = []
+        self._copy: tuple[Tensor, torch.Event] | None = None  # of the tensors in `_sent`
+
+    def add(self, step: T, scalars: Mapping[str, Scalar]) -> Sequence[tuple[T, dict[str, float]]]:
+        """Add a step. Return those whose values have become known, in order; on the CPU, this one."""
+        known = self._receive()
+        self._steps.append((step, scalars))
+        if len(self._steps) == 1 and not any(map(_is_on_device, scalars.values())):
+            return [*known, *self.drain()]
+        if len(self._steps) == GROUP_STEPS:
+            self._send()
+        return known
+
+    def drain(self) -> Sequence[tuple[T, dict[str, float]]]:
+        """Return all remaining steps with their values."""
+        known = self._receive()
+        self._send()
+        return [*known, *self._receive()]
+
+    def _send(self) -> None:
+        self._sent = self._steps
+        self._steps = []
+        tensors = [value for _, scalars in self._sent for value in scalars.values() if _is_on_device(value)]
+        if tensors:
+            joined = torch.stack([tensor.reshape(()).double() for tensor in tensors])
+            on_host = _allocate_on_host(joined.shape, joined.dtype).copy_(joined, non_blocking=True)
+            self._copy = on_host, torch.accelerator.current_stream(joined.device).record_event()
+
+    def _receive(self) -> list[tuple[T, dict[str, float]]]:
+        sent, self._sent = self._sent, []
+        numbers: Iterator[float] = iter(())
+        if self._copy is not None:
+            (on_host, copied), self._copy = self._copy, None
+            copied.synchronize()
+            numbers = iter(on_host.tolist())
+        return [
+            (step, {name: next(numbers) if _is_on_device(value) else float(value) for name, value in scalars.items()})
+            for step, scalars in sent
+        ]
+
+
+def _is_on_device(value: Scalar) -> TypeGuard[Tensor]:
+    return type(value) not in (float, bool) and isinstance(value, Tensor) and not value.is_cpu  # the first is faster
 
 
 def copy_to_host[K](tensors: Mapping[K, Tensor]) -> dict[K, Tensor]:

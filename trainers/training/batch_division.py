@@ -118,6 +118,7 @@ class BatchDivision:
         self._verdicts: dict[str, dict[Hashable, Any]] = {}  # likewise
         self._item: _Item | None = None
         self._training_size = 0  # of the latest training pass
+        self._has_met_zero_weight = False
 
     def copy_settings(self) -> BatchDivision:
         """Return a division for another device, which has yet to find its own sizes."""
@@ -292,6 +293,17 @@ class BatchDivision:
         if (item := self._item) is not None and is_out_of_memory(error):
             item.sizes[TRAINING], item.is_stale = batch_size, True
             item.notices[TRAINING] = "the clients of federate.together do not fit in memory, so they train one by one."
+
+    @property
+    def allows_late_weights(self) -> bool:
+        """True if a pass's weight may be assumed to be positive, since the work item can start again if it is not."""
+        return self._item is not None and not self._has_met_zero_weight and self._item.may_repeat()
+
+    def forbid_late_weights(self) -> None:
+        """Have the work item start again, and this process read each weight before its backward pass from now on."""
+        self._has_met_zero_weight = True
+        if self._item is not None:
+            self._item.is_stale = True
 
     # -- evaluation ---------------------------------------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ from ripieno.trainers.tensors.device_transfer import Scalar
 from ripieno.trainers.training.clipped_gradient_sum import ClippedSum, SingleGradient
 from ripieno.trainers.training.privacy_accounting import compute_epsilon, compute_sampling
 from ripieno.trainers.training.sample_gradient_chunks import SampleChunks
-from ripieno.trainers.training.training_step import BatchResult, TrainingStep
+from ripieno.trainers.training.training_step import Shares, TrainingStep, UnreadResult
 from ripieno.trainers.weights.privacy_loss_metadata import PrivacyEvent
 
 
@@ -78,14 +78,14 @@ class PrivateStep(TrainingStep):
                 for _ in range(self.per_epoch):
                     yield self._samples[torch.from_numpy(self._rng.random(len(self._samples)) < self._rate)]
 
-    def compute_gradient(self, indices: Tensor) -> BatchResult:
+    def start_gradient(self, indices: Tensor) -> UnreadResult:
         limit, size = self._privacy.clip_norm, self.options.batch_size
         total = self.parameters[0].new_zeros(self.model.layout.size)
         clipped_sum = ClippedSum(total, limit)
         self.zero_grad()
         if self.precision == "float16":
             for sample in indices[:, None]:
-                result = super().compute_gradient(sample)  # repeats the pass after an overflow
+                result = self._read(super().start_gradient(sample))  # repeats the pass after an overflow
                 clipped_sum.add_single(self._take_gradient(result.loss, result.weight))
         else:
             batches = (load_batch(self._dataset, sample, CPU, self.context.collate) for sample in indices[:, None])
@@ -97,7 +97,7 @@ class PrivateStep(TrainingStep):
         total.add_(_sample_noise(self._rng, total, self._privacy.noise_multiplier * limit)).div_(size)
         for parameter, part in zip(self.parameters, self.model.layout.views(total), strict=True):
             parameter.grad = part
-        return BatchResult(loss / size, len(self._samples) / self.per_epoch, size)
+        return UnreadResult.from_numbers(loss / size, len(self._samples) / self.per_epoch, size)
 
     def _compute_alone(self, batch: Any) -> SingleGradient:
         """Return the gradient of a host batch of one sample, without waiting for the device."""
@@ -118,6 +118,9 @@ class PrivateStep(TrainingStep):
 
     def _restore_buffers(self) -> None:
         self.model.load_buffers(self._buffers)
+
+    def _make_shares(self, indices: Tensor, parts: int) -> Shares:
+        return Shares(indices.numel(), is_whole=parts == 1)  # a repeated work item would depend on a sample's weight
 
     def _load_batch(self, indices: Tensor) -> Any:
         return load_batch(self._dataset, indices, self.context.device, self.context.collate)

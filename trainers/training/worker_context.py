@@ -50,6 +50,7 @@ from ripieno.trainers.tasks.sample_order import compute_custom_order, has_custom
 from ripieno.trainers.tasks.task_arguments import TASK_ARGS, identify_task_args
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tasks.task_loading import find_other_task_args, vary_task
+from ripieno.trainers.tasks.task_on_device import view_on_device
 from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
 from ripieno.trainers.tensors.device_transfer import copy_to_host
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
@@ -155,9 +156,9 @@ class Context:
     `for_work` returns a copy for one work item that shares the caches.
 
     Attributes:
-        task: The user's task.
+        task: The user's task, as `view_on_device` returns it.
         seed: The run's seed in [0, 2^63), or the one passed to `with_seed`.
-        device: The device on which models run. Values, and sums and optimizer steps on them, stay on the CPU.
+        device: The device on which models run. A work item's input and output values are on the CPU.
         work_id: The id of the current work item.
         interrupted: Returns whether the work item has been canceled.
         room: Allocates output tensors with the names, shapes and dtypes of its argument.
@@ -219,6 +220,9 @@ class Context:
     _interfaces: dict[Split, ModelInterface] = field(default_factory=dict)
     _tasks: RecentTasks[dict[str, Any]] = field(default_factory=RecentTasks)
     _varied: str = ""  # identifies the task's arguments, if they are not the run's
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "task", view_on_device(self.task, self.device))
 
     def for_model(self, arguments: Mapping[str, Any]) -> Context:
         """Return the context of a trial with these model arguments: other `task_args.*` have their own Task and data.
@@ -625,9 +629,9 @@ class Context:
         for part, seed in self._read_ahead(split, ((part, self.run_seed) for part in parts), lambda part: [part]):
             yield len(part), self._load_batch(split, part, seed)
 
-    def randomness(self) -> AbstractContextManager[None]:
-        """Return a context manager that seeds the global RNGs from (seed, work id)."""
-        return seed_rngs(derive_seed(self.seed, "work", self.work_id), self.device)
+    def randomness(self, work_id: int | None = None) -> AbstractContextManager[None]:
+        """Return a context manager that seeds the global RNGs from the seed and a work id, by default the own."""
+        return seed_rngs(derive_seed(self.seed, "work", self.work_id if work_id is None else work_id), self.device)
 
     @contextmanager
     def evaluation_mode(self) -> Iterator[None]:

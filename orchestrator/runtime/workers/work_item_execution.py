@@ -58,6 +58,7 @@ from ripieno.trainers.errors import (
     RuleInvalid,
     ShardMissing,
     ValueDamaged,
+    WeightReadLate,
     WeightsMismatch,
 )
 from ripieno.trainers.operations.operation_interface import Kind, Outputs
@@ -192,7 +193,7 @@ def _match_error(error: BaseException) -> Failure:
             return Failure(Cause.NETWORK, str(error))
         case BackwardTimeout():
             return Failure(Cause.TIMEOUT, str(error))
-        case ClientTooSmall() | ClientCannotEvaluate() | OverlapUnsafe() | BatchDivided():
+        case ClientTooSmall() | ClientCannotEvaluate() | OverlapUnsafe() | BatchDivided() | WeightReadLate():
             return Failure(Cause.UNFIT, str(error))
         case Interrupted():
             return Failure(Cause.CANCELLED, str(error))

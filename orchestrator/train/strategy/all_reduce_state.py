@@ -124,6 +124,7 @@ class Lease(Struct):
     checkpoints: dict[int, int] = {}  # work id -> step, of checkpoints that are being uploaded
     lost_checkpoint: bool = False  # such an upload has failed, so training waits for the next one
     cancelled: bool = False
+    reads_late_from: int = 0  # the first step from which a lease may have READS_LATE
 
 
 class InnerState(Struct):

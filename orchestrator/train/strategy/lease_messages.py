@@ -29,6 +29,10 @@ DIFFERS = "differs"
 FAILED_STEP = "failed_step"
 """Metrics of a lease: the process group still works, a vote found different weights, the optimizer step that raised."""
 
+READS_LATE = "reads_late"
+"""A parameter of a single worker's lease: on an accelerator, it may step before it knows whether a gradient is valid.
+If one is not, the lease's steps are lost, as with FAILED_STEP."""
+
 
 class Terms(Struct):
     """The settings, training state and limits of a lease.

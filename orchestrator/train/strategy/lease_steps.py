@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
-from math import inf
+from math import inf, sqrt
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -209,6 +209,10 @@ class LeaseSteps:
             return rule
         return self._driver.watch_parts(rule, partial(balancer.read_parts, per_epoch=self.state.blocks.per_epoch))
 
+    def wait_for_all(self) -> Rule:
+        """Return the rule of the open step without asking the quorum, whose statistics a late reader lacks."""
+        return self._driver.wait_for_all(self.state.step + 1, self.active, "the run has one worker")
+
     def _ask_driver(self, votes: Votes) -> Rule:
         driver = self._driver
         step = self.state.step + 1
@@ -312,6 +316,13 @@ class LeaseSteps:
         ballots = enumerate(votes.ballots)
         history.running_s = {rank: ballot.busy_s for rank, ballot in ballots if ballot.behind or ballot.pending}
         self._busy = {self.terms.members[rank] for rank in history.running_s}
+
+    def fill_in(self, index: int, metrics: Mapping[str, float]) -> None:
+        """Give a step of the report the loss and norm2 of its only gradient, which were unknown in `finish_step`."""
+        row = self.report.rows[index]
+        known = {"loss": metrics["loss"], "gradient_norm": sqrt(metrics["norm2"])}
+        self.report.rows[index] = row._replace(metrics={**row.metrics, **known})
+        self.state.signals["loss"] = metrics["loss"]
 
     def _report_step(self, record: StepRecord) -> None:
         self._reporter.add(self._label_costs(record))

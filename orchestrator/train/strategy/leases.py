@@ -44,6 +44,7 @@ from ripieno.orchestrator.train.strategy.lease_messages import (
     FAILED_STEP,
     MAX_GRADIENTS,
     MAX_STEPS,
+    READS_LATE,
     Report,
     Terms,
     add_rounds,
@@ -157,6 +158,9 @@ class Leases:
         if collective.is_audit_due(state.step):
             block = state.blocks.lowest
             common[AUDIT] = worker_requests.describe_leased_gradient(settings, state, "", [Span(block, block + 1)])
+        has_one_gradient = exchange.alone and settings.shared is None
+        if has_one_gradient and collective.dtype != "bfloat16" and state.step >= lease.reads_late_from:
+            common[READS_LATE] = True
         params: dict[str, Mapping[str, Json]] = dict.fromkeys(members, common)
         params[members[0]] = {**common, TERMS: terms}
         # The members notice a hung gradient or link themselves. This limit is for a process that cannot.
@@ -207,6 +211,8 @@ class Leases:
         exchange = self._control.exchange
         lease = exchange.lease
         if FAILED_STEP in result.metrics:
+            # Steps that wait for their checks find the batch to blame. Doubling bounds the repeated losses.
+            lease.reads_late_from = 2 * int(result.metrics[FAILED_STEP])
             if failure.cause is Cause.USER_ERROR and lease.failed_in != exchange.members.generation:
                 step = int(result.metrics[FAILED_STEP])
                 lease.failed_in = exchange.members.generation

@@ -6,11 +6,13 @@ changes them under a late gradient, which is dropped anyway.
 
 `Task.after_step` is the exception: it needs the model and the global RNGs, so the step waits for the main thread. A
 dropped gradient is then interrupted at its next micro-batch.
+
+A single worker on an accelerator has no peer to block, so its main thread runs the whole lease.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
@@ -50,8 +52,9 @@ from ripieno.orchestrator.engine.worker_pools.worker_health_checks import HEARTB
 from ripieno.orchestrator.runtime.workers import injected_slowdown
 from ripieno.orchestrator.runtime.workers.batch_measurement import BatchMeter, measure_batches
 from ripieno.orchestrator.runtime.workers.work_item_execution import classify_error, run_operation
+from ripieno.orchestrator.train.strategy.all_reduce_state import UNKNOWN_CHECKSUM
 from ripieno.orchestrator.train.strategy.balanced_dealing import Costs
-from ripieno.orchestrator.train.strategy.lease_messages import CONNECTED
+from ripieno.orchestrator.train.strategy.lease_messages import CONNECTED, READS_LATE
 from ripieno.orchestrator.train.worker.lease_execution import LeaseLoop, Operations
 from ripieno.trainers import Context, Split, Tensors, run_kind
 from ripieno.trainers.devices import occupy_stream, wait_for_event
@@ -60,7 +63,7 @@ from ripieno.trainers.errors import ExchangeAborted, Interrupted, OverlapUnsafe
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.gradient_averaging import MeanGradient, average
 from ripieno.trainers.gradient_exchange.process_group import Group
-from ripieno.trainers.gradient_exchange.quorum_all_reduce import Pass, QuorumAllReduce
+from ripieno.trainers.gradient_exchange.quorum_all_reduce import MAX_SILENCE_S, Pass, QuorumAllReduce
 from ripieno.trainers.gradient_exchange.rendezvous import (
     Mailbox,
     describe_machine,
@@ -72,6 +75,7 @@ from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.all_reduce_replica import Replica, StepParams, export
 from ripieno.trainers.operations.batch_gradient import GradientParams
 from ripieno.trainers.operations.gradient_for_all_reduce import stream_gradient
+from ripieno.trainers.operations.single_worker_steps import SingleWorkerSteps
 from ripieno.trainers.optimizing.functional_optimizer import is_elementwise
 from ripieno.trainers.optimizing.optimizer_construction import is_custom
 from ripieno.trainers.tasks.sample_order import has_custom_order
@@ -386,7 +390,9 @@ class Member:
         try:
             leases.prepare(work, partial(self._session.is_cancelled, received))
             self._require_version(params["version"])
-            if self._group.size == 1:
+            if READS_LATE in params and self._context.device.type != "cpu":
+                self._run_alone(leases, _get_model_arguments(work))
+            elif self._group.size == 1:
                 run(self._group)
             else:
                 self._block_on(run, params["timeout_s"], wait=False, since_s=lambda: leases.votes.voted_s)
@@ -400,6 +406,67 @@ class Member:
         metrics = leases.metrics | ({CONNECTED: 1.0} if is_intact else {})
         report = leases.encode_report() if self._group.rank == 0 else b""
         return metrics, own_failure or failure, report
+
+    def _run_alone(self, leases: LeaseLoop, model_arguments: Mapping[str, Any]) -> None:
+        """Have the main thread take a lease's steps without waiting for the device, and watch it for a hang."""
+        ended = Event()
+        failures: list[Failure] = []
+
+        def run() -> None:
+            usual = leases.operations
+            try:
+                with self._using_model, intercept_exits():
+                    self._sharing = self._context.model(model_arguments)
+                    steps = SingleWorkerSteps(self._sharing, self._context)
+                    leases.operations = self._make_late_operations(steps, leases.votes, usual)
+                    leases.run()
+            except BaseException as error:
+                failures.append(_classify(error))
+                if is_shutdown_request(error):
+                    raise
+            finally:
+                leases.operations = usual
+                ended.set()
+
+        self._session.post_job(run, bool)
+        while not ended.wait(MAX_SILENCE_S):
+            leases.votes.time_running_pass()
+        if failures:
+            raise WorkFailed(failures[0])
+
+    def _make_late_operations(self, steps: SingleWorkerSteps, votes: QuorumAllReduce, usual: Operations) -> Operations:
+        division = self._context.division
+
+        def start_gradient(work: Work) -> Metrics:
+            started_s = perf_counter()
+            meter = BatchMeter(self._context)
+            request = msgspec.convert(work.params, GradientParams)
+            weights = self._require_replica(self._version).weights
+            try:
+                _, metrics = division.run(work.params, lambda _: (None, steps.start_gradient(request, weights)))
+            except BaseException as error:
+                if is_shutdown_request(error):
+                    raise
+                raise WorkFailed(_classify(error)) from None
+            injected_slowdown.sleep(self._extra_s(work, perf_counter() - started_s), bool)
+            return meter.add_to(metrics)
+
+        def compute(work: Work, own: Pass) -> None:
+            try:
+                votes.run(own, partial(start_gradient, work))
+            except WorkFailed as error:  # `own` keeps it for the lease's report
+                error.__traceback__ = error.__context__ = None
+
+        def reduce(work: Work) -> Metrics:
+            votes.group.require_open()  # a pass that ends after its time limit must leave the replica alone
+            weights = self._require_replica(self._version).weights
+            self._mean = steps.take_gradient(weights, {"norm2": 0.0, "checksum": UNKNOWN_CHECKSUM})
+            return {"gradient_bytes": float(weights[PARAMETERS].nbytes)}
+
+        def read_late(is_last: bool) -> Sequence[Metrics]:
+            return steps.finish() if is_last else steps.take_metrics()
+
+        return usual._replace(compute=compute, reduce=reduce, confirms=False, read_late=read_late)
 
     def _block_on(
         self,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from threading import TIMEOUT_MAX, Lock
@@ -24,11 +24,13 @@ class Operations(NamedTuple):
     """The worker's operations that a lease calls.
 
     Attributes:
-        compute: Queues a gradient for the compute thread.
+        compute: Runs a gradient's pass, or queues it for the compute thread.
         reduce: Runs work of the kind "reduce" and returns its metrics.
         step: Likewise for the kind "step".
         costs: Runs work of the kind "block_costs" and returns its table, if any.
         confirms: The weights are on an accelerator, where `reduce` returns the checksum that `step` did not wait for.
+        read_late: If set, a gradient's loss and norm2 come from this, some steps later; with True, those of all steps.
+            It raises if one of them must not have been used.
     """
 
     compute: Callable[[Work, Pass], None]
@@ -36,6 +38,7 @@ class Operations(NamedTuple):
     step: Callable[[Work], Mapping[str, float]]
     costs: Callable[[Work], Costs | None] = lambda work: None
     confirms: bool = False
+    read_late: Callable[[bool], Sequence[Mapping[str, float]]] | None = None
 
 
 class LeaseLoop:
@@ -44,17 +47,21 @@ class LeaseLoop:
     The lease's thread calls `run`, and owns all fields until it returns. The control thread calls the other methods.
     It may abandon `run`, which a collective can block forever, and then calls `close` first. The lease's thread changes
     the report and the replica only under the lock `_changing`, and never after `close`, so the two fit each other.
+
+    Attributes:
+        operations: May be replaced between leases.
     """
 
     def __init__(self, votes: QuorumAllReduce, operations: Operations) -> None:
         self.votes = votes
-        self._operations = operations
+        self.operations = operations
         self._history = GroupHistory()
         self._changing = Lock()
         self._closed = False  # written only by the control thread
         self._error: BaseException | None = None
         self._plan: LeaseSteps | None = None
         self._problems: dict[str, float] = {}  # the metrics DIFFERS, FAILED_STEP and FAILED_BLOCK
+        self._unread = 0  # the latest steps, whose metrics `read_late` has not returned
 
     @property
     def _rank(self) -> int:
@@ -73,23 +80,27 @@ class LeaseLoop:
                     break
         except ReplicasDiffer:
             self._problems[DIFFERS] = 1.0
+        with self._change():
+            self._read_late(plan, is_last=True)
 
     def _take_step(self, plan: LeaseSteps) -> bool:
         """Return False if every gradient has failed, so that there was no step."""
         votes = self.votes
-        plan.load_costs(self._lease, self._operations.costs)
+        plan.load_costs(self._lease, self.operations.costs)
         with self._change():
             votes.open_step(plan.state.step + 1)
             votes.hang_s = plan.hang_s
             votes.stopping = plan.is_out_of_time(votes.opened_s) or self._is_cancelled()
-            self._start_gradients(plan, plan.open_step())
+            passes = self._add_passes(plan, plan.open_step())
+        for work, own in passes:  # without the lock, since a single worker computes here and may hang
+            self.operations.compute(work, own)
         reduced: dict[str, float] = {}
         counted = votes.reduce(
-            plan.choose_rule(votes),
+            plan.choose_rule(votes) if self.operations.read_late is None else plan.wait_for_all(),
             plan.active,
             partial(self._average, plan, reduced),
             skips_stalled=plan.terms.collective.skips_stalled,
-            confirms=self._operations.confirms,
+            confirms=self.operations.confirms,
             replace=partial(self._reassign, plan) if plan.terms.settings.shared else None,
         )
         if not counted:
@@ -98,28 +109,44 @@ class LeaseLoop:
             self._problems[FAILED_STEP] = plan.state.step + 1.0  # unless the step below returns
             plan.commit(votes, counted, reduced)
             plan.report.ranks = int(counted[0][1].metrics.get(RANKS, 0))
-            metrics = self._operations.step(plan.describe_step(self._lease, self._rank))
-            votes.checksum = None if self._operations.confirms else metrics["checksum"]
+            metrics = self.operations.step(plan.describe_step(self._lease, self._rank))
+            votes.checksum = None if self.operations.confirms else metrics["checksum"]
             votes.statistics = select_statistics(metrics)
-            plan.finish_step(votes, counted, metrics, confirms=self._operations.confirms)
+            plan.finish_step(votes, counted, metrics, confirms=self.operations.confirms)
             del self._problems[FAILED_STEP]
+            self._unread += self.operations.read_late is not None
+            self._read_late(plan, is_last=False)
         return True
 
-    def _start_gradients(self, plan: LeaseSteps, blocks: Iterable[int]) -> None:
+    def _read_late(self, plan: LeaseSteps, *, is_last: bool) -> None:
+        if self.operations.read_late is None or not self._unread:
+            return
+        self._problems[FAILED_STEP] = float(plan.state.step)  # until all steps are known to be valid
+        for metrics in self.operations.read_late(is_last):
+            plan.fill_in(-self._unread, metrics)
+            self._unread -= 1
+        if is_last:
+            del self._problems[FAILED_STEP]
+
+    def _add_passes(self, plan: LeaseSteps, blocks: Iterable[int]) -> list[tuple[Work, Pass]]:
+        """Return this member's passes for these blocks."""
+        passes = []
         for block in blocks:
             if plan.jobs[block].rank == self._rank:
                 work = plan.describe_gradient(self._lease, block)
-                self._operations.compute(work, self.votes.add(block, is_retry=RETRY in work.params))
+                passes.append((work, self.votes.add(block, is_retry=RETRY in work.params)))
+        return passes
 
     def _reassign(self, plan: LeaseSteps) -> Rule | None:
         with self._change():
             blocks = plan.reassign(self.votes.ballots)
-            self._start_gradients(plan, blocks)
+            for work, own in self._add_passes(plan, blocks):
+                self.operations.compute(work, own)
         return Rule(self.votes.size) if blocks else None
 
     def _average(self, plan: LeaseSteps, reduced: dict[str, float], counted: Counted) -> None:
         work = plan.describe_sums({self._rank: self._lease}, counted)[self._rank]
-        reduced |= self._operations.reduce(work)
+        reduced |= self.operations.reduce(work)
         self.votes.checksum = reduced.get("checksum")
 
     @contextmanager
@@ -141,6 +168,7 @@ class LeaseLoop:
         self._is_cancelled = is_cancelled
         self._plan = None
         self._problems = {}
+        self._unread = 0
         self._started_s = self.votes.voted_s = perf_counter()
         self.votes.stopping = False
         self.votes.failed = None
@@ -174,7 +202,7 @@ class LeaseLoop:
         return done | self._problems
 
     def encode_report(self) -> bytes:
-        """Return the report of the latest lease; empty if it did not begin or an optimizer step failed."""
+        """Return the report of the latest lease; empty if it did not begin, or a step has failed or is unread."""
         if self._plan is None or FAILED_STEP in self._problems:
             return b""
         return encode_message(self._plan.make_report(self.votes.voted_s))

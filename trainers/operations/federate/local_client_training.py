@@ -197,12 +197,17 @@ def train_client(step: TrainingStep, request: LocalTraining, data: SubsetLoader)
     else:
         order = chain.from_iterable(data.steps(epoch, request.micro_batch_size) for epoch in count())
         per_epoch = data.batches
-    order, options, results = islice(order, request.count_steps(per_epoch)), request.get_scheduled(data.context), []
+    steps = request.count_steps(per_epoch)
+    options = request.get_scheduled(data.context)
+
+    def iter_batches() -> Iterator[Batch]:
+        for indices in islice(order, min(steps, request.stop_after or steps)):
+            yield Batch(indices, request.progress, options)
+            if step.is_interrupted():
+                return
+
     with step.seed_rngs(data.context.work_id):
-        for result in step.run(Batch(indices, request.progress, options) for indices in order):
-            results.append(result)
-            if len(results) == request.stop_after or step.is_interrupted():
-                break
+        results = list(step.run(iter_batches()))
     step.export_state()
     return TrainingResult(results, per_epoch)
 

@@ -1,0 +1,201 @@
+"""Steps that do not wait for the stand-in GPU: their cost beside a plain loop's, and the faults that they find late."""
+
+import os
+from functools import partial
+from statistics import fmean
+
+import pytest
+import torch
+
+from ripieno.cluster.forkserver import ForkServer
+from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
+from ripieno.orchestrator.runtime.workers.work_item_execution import run_operation
+from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
+from ripieno.orchestrator.spec import Spec
+from ripieno.testing.local_launcher import LocalProcesses
+from ripieno.trainers import Context, fingerprint
+from ripieno.trainers.tensors.device_transfer import Backlog
+from tests.support import standin
+from tests.support.device_usage_task import USAGE, Layers, read_steps
+from tests.support.late_read_tasks import MARKED, Holding, Numbered, Poisoned, Unlabeled
+
+pytestmark = [pytest.mark.integration, pytest.mark.standin]
+
+ADAMW = {"name": "adamw", "lr": 0.01}
+BATCH = 8
+TASKS = "tests.support.late_read_tasks"
+
+
+class Rows:
+    """An observer that keeps the metrics of each step."""
+
+    def __init__(self):
+        self.by_step = {}
+
+    def observe(self, batch, actions):
+        self.by_step |= {row.step: row.metrics for row in actions.rows if "gradient_norm" in row.metrics}
+
+
+def train(folder, gpu, task, rows=None, **options):
+    defaults = {"workers": 1, "epochs": 1, "batch_size": BATCH, "optimizer": ADAMW, "exchange": "collective"}
+    spec = {
+        "task": task,
+        "train": {**defaults, "evaluate_every": {"epochs": 9}, **options},
+        "resources": {"per_worker": {"gpu": gpu}},
+        "tracking": {"enabled": False},
+        "state": str(folder),
+    }
+    open_pool = partial(open_remote_pool, launcher=LocalProcesses(ForkServer.get_inherited()))
+    return start(Spec.model_validate(spec), open_pool=open_pool, observers=[rows] if rows else [])
+
+
+def measure_plain_step(model, micro_batch_size):
+    device, task = standin.get_device(), Layers()
+    module = task.model(**model).to(device)
+    optimizer = torch.optim.AdamW([parameter for parameter in module.parameters() if parameter.requires_grad])
+    batch = next(iter(torch.utils.data.DataLoader(task.data("train"), micro_batch_size or BATCH)))
+    for _ in range(2):
+        with standin.measure() as used:
+            for _ in range(BATCH // len(batch[0])):
+                task.loss(module, [part.to(device) for part in batch]).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    return used
+
+
+@pytest.mark.parametrize(
+    ("model", "micro_batch_size"),
+    [
+        ({"depth": 2, "width": 256}, None),
+        ({"depth": 6, "width": 1024, "frozen": 6}, None),
+        ({"depth": 2, "norm": True}, 4),
+    ],
+    ids=["trained", "frozen base", "micro-batches"],
+)
+def test_a_single_workers_step_neither_waits_nor_reads_much_more_than_a_plain_loop(tmp_path, model, micro_batch_size):
+    plain = measure_plain_step(model, micro_batch_size)
+    (usage := tmp_path / "usage").mkdir()
+    os.environ[USAGE] = str(usage)
+    options = {"model": model, "micro_batch_size": micro_batch_size, "epochs": 2}
+    task = "tests.support.device_usage_task:Layers"
+    on_device = train(tmp_path / "runs", 1, task, found := Rows(), **options)
+    passes = BATCH // (micro_batch_size or BATCH)
+    steady = read_steps(usage)[64 * passes :]  # the first leases have only a few steps
+    assert len(steady) > 200
+    assert passes * fmean(step.syncs for step in steady) <= 0.1
+    assert passes * fmean(step.read_bytes for step in steady) <= 1.15 * plain.read_bytes
+
+    on_cpu = train(tmp_path / "runs", 0, task, expected := Rows(), **options)
+    assert on_device.weights_sha256 == on_cpu.weights_sha256
+    assert found.by_step.keys() == expected.by_step.keys()
+    for step, metrics in expected.by_step.items():
+        assert found.by_step[step] == pytest.approx(metrics, rel=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("task", "options"),
+    [("Poisoned", {}), ("Thawing", {"model": {"frozen": 1}})],
+)
+def test_a_fault_that_is_found_late_fails_the_run_at_the_step_and_for_the_reason_of_the_cpu(tmp_path, task, options):
+    on_device = train(tmp_path, 1, f"{TASKS}:{task}", found := Rows(), **options)
+    on_cpu = train(tmp_path, 0, f"{TASKS}:{task}", expected := Rows(), **options)
+    assert on_device.outcome == on_cpu.outcome == "failed"
+    assert on_device.reason == on_cpu.reason
+    assert found.by_step.keys() == expected.by_step.keys()
+    assert len(found.by_step) > 4
+
+
+@pytest.mark.parametrize("micro_batch_size", [None, 4])
+def test_a_batch_without_targets_leaves_the_weights_of_the_cpu(tmp_path, micro_batch_size):
+    options = {"micro_batch_size": micro_batch_size, "model": {"norm": True}, "epochs": 2}
+    on_device, on_cpu = (train(tmp_path, gpu, f"{TASKS}:Unlabeled", **options) for gpu in (1, 0))
+    assert on_device.outcome == "done", on_device.reason
+    assert on_device.weights_sha256 == on_cpu.weights_sha256
+
+
+WORK = {
+    "trial": {"number": 0, "start": 0.0, "end": 2.0, "validation": None},
+    "local_update": {"client": "a", "simulated": None, "epochs": 2, "proximal": 0.1},
+    "local_steps": {"blocks": [[0, 0, 50], [1, 0, 50]], "stop_after": 100},
+}
+
+
+def run_on_both(task, kind, **options):
+    """Return the results on the device and on the CPU, and what the first used."""
+    on_cpu, on_device = Context(task(), 0), Context(task(), 0, standin.get_device())
+    weights = run_operation("init", {}, {"model": {}}, on_cpu)[0]["weights"]
+    params = {"model": {}, "batch_size": BATCH, "optimizer": ADAMW, **WORK[kind], **options}
+    on_device.model({})
+    with standin.measure() as used:
+        found = run_operation(kind, {"weights": weights}, params, on_device)
+    return found, run_operation(kind, {"weights": weights}, params, on_cpu), used
+
+
+def require_same(found, expected):
+    assert {name: fingerprint(value) for name, value in found[0].items()} == {
+        name: fingerprint(value) for name, value in expected[0].items()
+    }
+    assert found[1] == pytest.approx(expected[1], rel=1e-9)
+
+
+@pytest.mark.parametrize("kind", WORK)
+@pytest.mark.parametrize(("task", "micro_batch_size"), [(Numbered, None), (Layers, 4)])
+def test_trials_and_clients_wait_once_in_ten_steps_at_most(kind, task, micro_batch_size):
+    found, expected, used = run_on_both(task, kind, micro_batch_size=micro_batch_size)
+    require_same(found, expected)
+    steps = 100 if kind == "local_steps" else 2 * len(task().data("train")) / BATCH
+    assert used.syncs <= 0.1 * steps + 3  # the weights and the optimizer's state are downloaded once
+
+
+@pytest.mark.parametrize("kind", WORK)
+@pytest.mark.parametrize("micro_batch_size", [None, 4])
+def test_trials_and_clients_skip_a_pass_without_targets_as_on_the_cpu(kind, micro_batch_size):
+    require_same(*run_on_both(Unlabeled, kind, micro_batch_size=micro_batch_size)[:2])
+
+
+class Counting(Poisoned):
+    """It counts the passes after the NaN. With `is_strict`, it fails on the weights that the NaN has left."""
+
+    later = -1
+    is_strict = False
+
+    def loss(self, model, batch):
+        Counting.later += Counting.later >= 0 or bool((batch[2] == MARKED).any())
+        if self.is_strict and Counting.later > 0:
+            raise ValueError("the logits are NaN")
+        return super().loss(model, batch)
+
+
+@pytest.mark.parametrize("is_strict", [False, True])
+def test_a_trial_notices_a_nan_within_16_steps_and_delivers_no_weights(is_strict):
+    Counting.is_strict = is_strict
+    params = {"model": {}, "batch_size": BATCH, "optimizer": ADAMW, **WORK["trial"]}
+    results = []
+    for device in (torch.device("cpu"), standin.get_device()):
+        Counting.later = -1
+        results.append(run_operation("trial", {}, params, Context(Counting(), 0, device)))
+    assert 0 < Counting.later <= 16
+    assert results[0] == results[1] == ({}, {"diverged": 1.0, "samples": results[0][1]["samples"]})
+
+
+def test_a_backlog_returns_each_step_once_in_order_and_within_16_steps():
+    backlog, known = Backlog(), []
+    for step in range(100):
+        on_device = {"square": torch.tensor(step**2).to(standin.get_device())} if step % 7 else {}
+        known += backlog.add(step, {"half": step / 2, **on_device})
+        assert len(known) >= step + 1 - 16
+    known += backlog.drain()
+    assert known == [(step, {"half": step / 2, **({"square": step**2} if step % 7 else {})}) for step in range(100)]
+
+
+def test_what_a_task_holds_follows_the_model_and_its_data_stay_on_the_host():
+    params = {"model": {}, "batch_size": BATCH, "optimizer": ADAMW, **WORK["trial"], "validation": 0}
+    results = []
+    for device in (torch.device("cpu"), standin.get_device()):
+        torch.manual_seed(0)
+        with standin.measure() as used:
+            results.append(run_operation("trial", {}, params, context := Context(task := Holding(), 0, device)))
+    require_same(*results)
+    assert used.peak_bytes < task.inputs.nbytes
+    assert len(context.dataset("test")) == 200  # loaded after the loss has used the same mean
+    require_same(results[0], run_operation("trial", {}, params, context.to(torch.device("cpu"))))
