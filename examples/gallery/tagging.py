@@ -49,5 +49,5 @@ class Brackets(Task):
 
     def loss(self, model, batch):
         texts, labels = batch
-        logits = model(texts).transpose(1, 2).flatten(0, 1)  # on a GPU, only a flat cross entropy is deterministic
+        logits = model(texts).transpose(1, 2).flatten(0, 1)
         return Weighted(cross_entropy(logits, labels.flatten()), (labels != PADDING).sum())

@@ -151,6 +151,8 @@ class _ClusterRuns:
         }
         inject = {"slow": {"worker": 1, "factor": SLOWDOWN}} if slows else {}
         spec = {"task": f"{WORKLOAD}:Workload", "train": train, "inject": inject}
+        if kills:  # its replay must give the same bits; the timed runs have the kernels of DDP's
+            spec["deterministic"] = "strict"
         return self._start(name, spec, "faults" if kills else "step_s")
 
     def _start(self, name: str, spec: Mapping[str, Any], *expected: str) -> Mapping[str, Any]:

@@ -157,7 +157,8 @@ def render_plan(plan: Plan) -> RenderableType:
 def render_replay(result: ReplayResult) -> RenderableType:
     """Render the result of a replay."""
     verdict = Text("identical", style="green") if result.same else Text("different", style="bold red")
-    if result.unmade and not result.differing:
+    has_other_weights = not result.exact and result.weights_sha256 != result.journalled_sha256
+    if (result.unmade or has_other_weights) and not result.differing:
         verdict = Text("same decisions", style="yellow")
     head = Text.assemble((result.run, "bold"), "  ", verdict)
     rows = [("decisions", f"{result.decisions:,} compared, from {result.wakes:,} journal entries")]
@@ -173,8 +174,8 @@ def render_replay(result: ReplayResult) -> RenderableType:
         rows.append(
             (
                 "compared",
-                "only the run's decisions (such as which gradients each step used) were compared, because the spec's "
-                "`deterministic` or `train.exchange_dtype` setting makes the weights differ between runs",
+                "only the run's decisions (such as which gradients each step used) were compared. Bit-identical "
+                "weights need `deterministic: strict` (or `auto` on CPUs) and `train.exchange_dtype: int32`",
             )
         )
     rows += [("written by" if result.same else "needs", sentence) for sentence in result.needs]

@@ -44,8 +44,11 @@ def describe_stored_spec(spec: Mapping[str, Any]) -> list[tuple[str, str]]:
     """Describe a stored spec as (label, text) rows; only its task if it is damaged or from a newer release."""
     try:
         parsed = parse_stored(spec)
-        task = [("task", parsed.task)] if parsed.task else []
-        return [*task, *get_verb(parsed).describe(parsed)]
+        rows = get_verb(parsed).describe(parsed)
+        if not parsed.task:
+            return [*rows]
+        offer = "decisions and bit-identical weights" if parsed.exact else "decisions only"
+        return [("task", parsed.task), *rows, ("replayable", offer)]
     except ValueError:
         return [("task", str(spec.get("task", "?")))]
 

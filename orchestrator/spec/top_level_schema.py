@@ -243,10 +243,12 @@ class Spec(OneVerb):
         "resources.per_worker, rounded down, or those of one client of a Flower project",
         json_schema_extra={"default": 1},
     )
-    deterministic: Literal["strict", "warn", "off"] = Field(
-        default="strict",
-        description="what to do about nondeterministic torch operations. `strict` raises an error, `warn` logs a "
-        "warning, and `off` allows them. `ripieno replay` can verify the run's weights only with `strict`",
+    deterministic: Literal["auto", "strict", "warn", "off"] = Field(
+        default="auto",
+        description="whether to use torch's deterministic algorithms. `auto` uses them on CPUs but not on GPUs, and "
+        "refuses no operation. `strict` uses them everywhere and refuses an operation that has none, `warn` logs a "
+        "warning for it, and `off` uses none. `ripieno replay` verifies the weights with `strict`, and with `auto` "
+        "on CPUs",
     )
     evaluation_batch_size: int = Field(
         default=250, ge=1, le=1000, description="batch size for evaluation. A batch that does not fit is divided"
@@ -330,9 +332,20 @@ class Spec(OneVerb):
         return self.passes_on_workers and self.trainer is None
 
     @property
+    def determinism(self) -> Literal["auto", "strict", "warn", "off"]:
+        """The mode of all the run's processes. Those on CPUs need it too, since their inputs come from the workers."""
+        if self.deterministic != "auto":
+            return self.deterministic
+        if self.train and self.train.audit_every is not None:  # an audit compares gradients bit for bit
+            return "strict"
+        # Deterministic kernels cost nothing on a CPU, but would make a GPU slower than in a plain loop.
+        return "off" if self.started_on_gpus or self.resources.per_worker.gpu else "auto"
+
+    @property
     def exact(self) -> bool:
         """True if a replay reproduces the weights bit for bit, and not only the decisions."""
-        return self.deterministic == "strict" and (self.train is None or self.train.exchange_dtype == "int32")
+        has_exact_sums = self.train is None or self.train.exchange_dtype == "int32"
+        return self.determinism in ("auto", "strict") and has_exact_sums
 
     @property
     def compute(self) -> ComputeOptions:

@@ -219,7 +219,7 @@ def _validate_audit(spec: Spec, train: Train) -> Iterator[Violation]:
     if train.audit_every is not None and train.max_worker_count < 2:
         why = "compares the gradients of several workers, but the run has only one. Use at least 2 workers."
         yield reject(("train", "audit_every"), why, locate_max_workers(spec))
-    if train.audit_every is not None and spec.deterministic != "strict":
+    if train.audit_every is not None and spec.determinism != "strict":
         why = f"compares gradients bit for bit, but deterministic is {spec.deterministic}. Use deterministic: strict."
         yield reject(("train", "audit_every"), why, ("deterministic",))
 

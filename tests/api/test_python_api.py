@@ -36,12 +36,15 @@ def test_runs_are_listed_replayed_and_resumed_by_name(tmp_path: Path) -> None:
         ripieno.resume("whale", state=tmp_path)
 
 
-def test_a_nondeterministic_operation_can_be_allowed_and_a_replay_then_checks_decisions(
+def test_only_strict_refuses_a_nondeterministic_operation_and_off_replays_only_decisions(
     tmp_path: Path,
 ) -> None:
     spec = digits_spec(tmp_path, epochs=0.5).model_copy(update={"task": "tests.support.invalid_tasks:Nondeterministic"})
-    refused = start(spec, open_pool=open_inline_pool)
-    assert refused.reason == Mentions("put_ … deterministic: warn")
+    refused = start(spec.model_copy(update={"deterministic": "strict"}), open_pool=open_inline_pool)
+    assert refused.reason == Mentions("put_ … deterministic: strict")
+    assert start(spec, open_pool=open_inline_pool, name="default").outcome == "done"
+    again = ripieno.replay("default", state=tmp_path)
+    assert (again.same, again.exact) == (True, True)
     done = start(spec.model_copy(update={"deterministic": "off"}), open_pool=open_inline_pool, name="let in")
     assert done.outcome == "done"
     again = ripieno.replay("let in", state=tmp_path)

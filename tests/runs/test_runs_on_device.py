@@ -71,18 +71,33 @@ class Project:
 
 
 def test_only_workers_build_and_run_the_model_and_a_replay_needs_their_device(tmp_path):
-    project = Project(tmp_path, TRAIN)
+    project = Project(tmp_path, TRAIN, deterministic="strict")
     project.ripieno("run", "spec.yaml", "--name", "r")
     assert project.find("build") == {("worker", "-")}
     assert project.find("pass") == PASSES
     assert read_run(tmp_path / "runs" / "r").started.fingerprint["device"] == GPU
 
-    assert project.replay("r")["weights_sha256"] == project.get_hash("r")
+    replayed = project.replay("r")
+    assert (replayed["exact"], replayed["weights_sha256"]) == (True, project.get_hash("r"))
     assert {device for _, device in project.find("pass")} == {standin.NAME}
     for environment in ({"env": NO_GPU}, {"gpu": "Other GPU"}):
         replayed = project.replay("r", **environment)
         assert (replayed["exact"], replayed["differing"], project.find("pass")) == (False, [], set())
         assert GPU in replayed["unmade"]
+
+
+@pytest.mark.parametrize("exchange", ["auto", "central"])
+def test_by_default_nondeterministic_kernels_train_resume_and_replay_their_decisions(exchange, tmp_path):
+    train = {**TRAIN["train"], "epochs": 8, "exchange": exchange}
+    project = Project(tmp_path, {"train": train}, task="tests.support.device_tasks:Unrepeatable")
+    project.run_and_kill("r")
+    project.ripieno("resume", "r")
+    assert load_outcome(tmp_path / "runs" / "r").outcome == "done"
+
+    replayed = project.replay("r")
+    assert (replayed["exact"], replayed["differing"]) == (False, [])
+    assert replayed["weights_sha256"] not in ("", project.get_hash("r"))
+    assert "decisions only" in project.ripieno("show", "r")
 
 
 def test_the_check_reports_an_exception_of_the_task(tmp_path):

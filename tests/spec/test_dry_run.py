@@ -59,7 +59,6 @@ OF_ANY_VERB = [
     ("MutatingCollate", "task: MutatingCollate.collate() … pop()"),
     ("Shrinking", "task: Shrinking.order(): Task.order … int64 [39 … 40"),
     ("Unseeded", "task: Unseeded.order() … epoch"),
-    ("Nondeterministic", "task: Nondeterministic.loss() … RuntimeError: put_"),
     ("Double", "task: Double.loss() … RuntimeError: mat1 … mat2"),
     ("MixedDtypes", "train.model: MixedDtypes.model() … 0.weight"),
     ("WordParameter", "train.model: WordParameter.model() … torch.uint16"),
@@ -86,6 +85,14 @@ OF_ANY_VERB = [
 def test_errors_that_would_end_a_run_are_reported_before_it(task: str, facts: str, tmp_path: Path) -> None:
     messages = problems(task, tmp_path, **VERBS["train"])
     assert Mentions(facts) in messages
+
+
+def test_a_nondeterministic_operation_is_reported_only_where_it_would_be_refused(tmp_path: Path) -> None:
+    audited = {"train": {**VERBS["train"]["train"], "audit_every": 5}}
+    for spec in ({**VERBS["train"], "deterministic": "strict"}, audited):
+        messages = problems("Nondeterministic", tmp_path, **spec)
+        assert Mentions("task: Nondeterministic.loss() … RuntimeError: put_") in messages
+    assert not problems("Nondeterministic", tmp_path, **VERBS["train"])
 
 
 @pytest.mark.parametrize("verb", VERBS)

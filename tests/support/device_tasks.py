@@ -42,3 +42,23 @@ class Dropping(Task):
     def data(self, split):
         inputs = torch.randn(96, 4, generator=torch.Generator().manual_seed(list(Split).index(split)))
         return TensorDataset(inputs, inputs[:, :3].argmax(1))
+
+
+class Scatter(nn.Module):
+    """Sums features by index in 16 bits, as a graph network or a mixture of experts does."""
+
+    def forward(self, inputs):
+        index = torch.arange(inputs.shape[1], device=inputs.device).flip(0)
+        return torch.zeros_like(inputs).bfloat16().index_add(1, index, inputs.bfloat16()).float()
+
+
+class Unrepeatable(Dropping):
+    """On a GPU, its passes and its hook round differently each time, and its pooling has no deterministic kernel."""
+
+    def model(self):
+        pooling = nn.Unflatten(1, (1, 4, 4)), nn.AdaptiveAvgPool2d(3), nn.Flatten()
+        return nn.Sequential(LoggedLinear(4, 16), Scatter(), *pooling, nn.Linear(9, 3))
+
+    def after_step(self, model, step):
+        bias = model[0].bias
+        bias.index_add_(0, torch.arange(len(bias), device=bias.device), -0.01 * bias)

@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from ripieno._shared.pass_sizes import EVALUATION
+from ripieno.trainers.determinism import prefer_deterministic_kernels
 from ripieno.trainers.distributed import TRAINER
 from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.distributed.ddp_and_fsdp import FsdpBackend
@@ -98,7 +99,7 @@ class GangStep(TrainingStep):
         buffers = {name: buffer.clone() for name, buffer in self.model.buffers()}
         losses = []
         for _ in range(2):
-            with self.seed_rngs(0), torch.no_grad():
+            with self.seed_rngs(0), torch.no_grad(), prefer_deterministic_kernels():
                 losses.append(float(self._forward(part if len(part) else indices[:1])[0]))
             self.model.load_buffers(buffers)
         self.model.engine.shards.publish()  # reshard

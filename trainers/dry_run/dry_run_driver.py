@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, TensorDataset
 
-from ripieno.trainers.determinism import Determinism, get_determinism, set_determinism
+from ripieno.trainers.determinism import Determinism, use_determinism
 from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.distributed.rank_control_flow_check import Lockstep
 from ripieno.trainers.dry_run import model_and_data_checks
@@ -60,9 +60,7 @@ def run_dry_run(
     Cost: loads the splits and builds the model twice; one forward and backward pass, one forward pass per split, and
         four more forward passes.
     """
-    # otherwise summation order could differ between the two models
-    threads = torch.get_num_threads() if mode == "strict" else 1
-    dry_run = _DryRun(context.for_model(plan.model), plan, threads, is_on_workers_device)
+    dry_run = _DryRun(context.for_model(plan.model), plan, torch.get_num_threads(), is_on_workers_device)
     with _use_worker_settings(mode), warnings.catch_warnings(action="ignore"):
         dry_run.run()
     return tuple(dry_run.findings), dry_run.metrics
@@ -260,13 +258,12 @@ def _try_in_order[T](attempts: Sequence[Tensor], attempt: Callable[[Tensor], T])
 @contextmanager
 def _use_worker_settings(mode: Determinism) -> Iterator[None]:
     """Apply the workers' determinism setting, with one thread, which is enough for a small model."""
-    before, threads = get_determinism(), torch.get_num_threads()
-    set_determinism(mode)
+    threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
-        yield
+        with use_determinism(mode):
+            yield
     finally:
-        set_determinism(before)
         torch.set_num_threads(threads)
 
 

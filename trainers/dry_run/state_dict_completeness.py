@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import gc
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from math import isclose
 from typing import Any, NamedTuple
@@ -17,6 +17,7 @@ from torch.nn.parameter import is_lazy
 
 from ripieno._shared.machine_size import measure_machine
 from ripieno.trainers.data.batch_collation import map_batch
+from ripieno.trainers.determinism import prefer_deterministic_kernels
 from ripieno.trainers.dry_run.errors import USER_ERRORS, CheckFailed, report_user_errors
 from ripieno.trainers.dry_run.input_and_report_types import DryRunPlan
 from ripieno.trainers.errors import FreezePatternUnmatched
@@ -174,7 +175,9 @@ def _is_rounding(context: Context, first: str, other: str) -> bool:
 def _format_loss(context: Context, module: nn.Module, batch: Any, training: bool) -> str:
     """Return the formatted loss, or "" if it fails in eval mode. The batch is not modified."""
     copied = map_batch(batch, _copy_leaf)
-    with context.randomness(), suppress(*(() if training else USER_ERRORS)):
+    # Other kernels would compile the loss again. Without `compile`, this avoids importing the compiler.
+    uncompiled = torch.compiler.set_stance("force_eager") if context.task._compute.compile else nullcontext()
+    with uncompiled, context.randomness(), prefer_deterministic_kernels(), suppress(*(() if training else USER_ERRORS)):
         loss, _ = compute_raw_loss(context.task, module.train() if training else module.eval(), copied, 1)
         return f"{float(loss):.9g}"
     return ""

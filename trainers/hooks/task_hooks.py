@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from ripieno.trainers.determinism import prefer_deterministic_kernels
 from ripieno.trainers.errors import HookInvalid, ModelChanged
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
@@ -22,7 +23,9 @@ from ripieno.trainers.training.worker_context import Context
 
 def call_after_step(module: nn.Module, step: Step, context: Context) -> dict[str, Scalar]:
     """Call the hook with RNGs that depend only on the seed and the step, and return its metrics. Raises HookInvalid."""
-    with seed_rngs(derive_seed(context.seed, "after step", step.number), context.device), torch.no_grad():
+    seed = derive_seed(context.seed, "after step", step.number)
+    # Each replica calls the hook on its own copy of the weights, and the copies must stay bit-identical.
+    with seed_rngs(seed, context.device), prefer_deterministic_kernels(), torch.no_grad():
         metrics: object = context.task.after_step(module, step)
     for name, tensor in step.memory.items():
         plain = isinstance(tensor, Tensor) and tensor.layout is torch.strided and is_storable(tensor.dtype)
@@ -44,7 +47,8 @@ def call_after_step(module: nn.Module, step: Step, context: Context) -> dict[str
 def call_initialise(model: FlatModel, weights: Tensors, batches: Iterator[Any], context: Context) -> Tensors:
     """Return a copy of the weights as `Task.initialise` leaves them. Raises HookInvalid."""
     model.load(weights)
-    with seed_rngs(derive_seed(context.seed, "initialise", 0), context.device), torch.no_grad():
+    seed = derive_seed(context.seed, "initialise", 0)
+    with seed_rngs(seed, context.device), prefer_deterministic_kernels(), torch.no_grad():
         context.task.initialise(model.module, batches)
     changed = {name: tensor.clone() for name, tensor in weights.items()}
     store_weights(model, changed, "Task.initialise")

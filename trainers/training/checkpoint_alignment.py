@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
 from ripieno._shared.warning_kinds import Warn
+from ripieno.trainers.determinism import prefer_deterministic_kernels
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.merging.source_alignment import STALE_BUFFER, rename_tensors
 from ripieno.trainers.merging.source_model_interface import InMemory, Source
@@ -137,7 +138,7 @@ def _order_classes(state: Tensors, order: list[int], arguments: Mapping[str, Any
 
     def compute(state: Tensors) -> list[Tensor]:
         model.load(model.layout.flatten_state(state))
-        with context.randomness(), torch.no_grad():
+        with context.randomness(), torch.no_grad(), prefer_deterministic_kernels():
             call = record_call(
                 context.task, model.module, context.batch(split, torch.arange(4) % context.samples(split))
             )

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 from torch import Tensor, nn
 
+from ripieno.trainers.determinism import prefer_deterministic_kernels
 from ripieno.trainers.rng_seeding import fork_rngs
 from ripieno.trainers.training.batch_division import is_out_of_memory
 from ripieno.trainers.training.mean_denominators import DenominatorWatch, MeanId, name_operator
@@ -172,6 +173,7 @@ def compare_means(
         stack.enter_context(_fork_rngs(model))
         stack.enter_context(restore_attributes(list(model.modules())))
         stack.enter_context(torch.compiler.set_stance("force_eager"))
+        stack.enter_context(prefer_deterministic_kernels())
         for module in model.modules():
             _remove_dropout(module)
             if not isinstance(module, torch.jit.ScriptModule):

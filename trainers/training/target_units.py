@@ -18,6 +18,7 @@ from ripieno.trainers.data.arrow.dataset import ArrowData
 from ripieno.trainers.data.arrow.transform_recording import record_function
 from ripieno.trainers.data.batch_collation import load_batch
 from ripieno.trainers.data.dataset_interface import unwrap_subsets
+from ripieno.trainers.determinism import prefer_deterministic_kernels
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.standalone_predictor import VALUES
@@ -142,7 +143,7 @@ def _ignores_targets(task: Task, module: nn.Module, load: Callable[[], Any]) -> 
         losses = []
         for shift in (0, 1):
             *inputs, targets = load()
-            with seed_rngs(0, targets.device):
+            with seed_rngs(0, targets.device), prefer_deterministic_kernels():
                 losses.append(_compute_loss(task, module, [*inputs, targets + shift]))
         return torch.equal(*losses)
     return False

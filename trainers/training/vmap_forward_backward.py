@@ -14,6 +14,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import default_collate
 
 from ripieno.trainers.data.batch_collation import CPU, map_batch
+from ripieno.trainers.determinism import prefer_deterministic_kernels
 from ripieno.trainers.errors import NotVectorizable
 from ripieno.trainers.model_execution_options import ComputeOptions
 from ripieno.trainers.models.flat_parameters import FlatModel
@@ -180,10 +181,11 @@ def check_vmap(context: Context, model: FlatModel, split: Split, samples: Tensor
     passes.require_constant_buffers()
     if len(half) and can_pad(context, model, split, half):
         model.module.eval()  # without dropout
-        (_, ((single, weight), _)), (_, ((filled, _), _)) = (
-            passes.gradients(parameters, stack_batches(context, split, [half, others]), len(others), (0, 1))
-            for others in (half, samples)
-        )
+        with prefer_deterministic_kernels():
+            (_, ((single, weight), _)), (_, ((filled, _), _)) = (
+                passes.gradients(parameters, stack_batches(context, split, [half, others]), len(others), (0, 1))
+                for others in (half, samples)
+            )
         model.module.train()
         if weight and not isclose(single, filled, rel_tol=LOSS_TOLERANCE):
             raise NotVectorizable("the model's output for a sample depends on the other samples in the batch")

@@ -109,6 +109,8 @@ def _serve_session(
         notify(f"joined run {welcome.run} at {site.address} as {session.worker}: {asked.task}, data {site.data}")
         notify(f"settings of the run: {_describe_settings(asked)}")
         training = accept_task_settings(spec, welcome.settings) if spec else asked
+        if training.deterministic == "auto" and site.device != "cpu":  # only the site knows its device
+            training = replace(training, deterministic="off")
         context = load_site_context(site, training)
         if spec:
             require_same_interface(context, ModelInterface.from_json(asked.compute.interface))

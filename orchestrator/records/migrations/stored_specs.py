@@ -98,6 +98,8 @@ def _from_7(spec: Data) -> None:
 
 
 def _from_8(spec: Data) -> None:
+    if any(stage.get("task") for stage in _iter_stages(spec)):
+        _fill(spec, "deterministic", "strict")
     for stage in _iter_stages(spec):
         space = search.get("space") if isinstance(search := stage.get("search"), dict) else None
         if isinstance(space, dict) and any(str(name).startswith("federate.aggregation") for name in space):

@@ -209,7 +209,8 @@ class ReplayResult:
         weights_sha256: Hash of the replayed weights.
         journalled_sha256: Hash of the original weights.
         ended: False if the journal has no end record, and thus no weights to compare with.
-        exact: True if the weights must be bit-identical too. That needs `deterministic: strict` and the run's device.
+        exact: True if the weights must be bit-identical too. That needs the run's device, and on GPUs
+            `deterministic: strict`.
         needs: The code version that is guaranteed to reproduce the run, if it is not the current one.
         unmade: Reason why the weights could not be recomputed here, such as unavailable data, or "".
     """

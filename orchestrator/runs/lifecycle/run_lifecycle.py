@@ -262,11 +262,11 @@ def _list_script_folders(spec: Spec, cwd: str) -> list[str]:
 
 
 def _configure_torch(spec: Spec) -> None:
-    """Make torch deterministic, unless the run does not use it in this process. Importing it takes seconds."""
+    """Apply the spec's torch settings, unless the run does not use torch here. Importing it takes seconds."""
     if spec.search is None or not spec.searches_objective or spec.search.sampler == "gp":
         from ripieno.trainers import make_deterministic
 
-        make_deterministic(spec.threads, spec.deterministic)
+        make_deterministic(spec.threads, spec.determinism)
 
 
 def complete_done_run(

@@ -107,7 +107,7 @@ def _dry_run_stage(stage: _Stage, planned: StageDryRun, context: Context) -> Ite
     start_s = monotonic()
     plan = replace(planned.plan, chosen_by=frozenset(chosen.metric for _, chosen in planned.metrics))
     plan = replace(plan, registers=bool(stage.spec.section.registered_as), reports_cache=True)
-    findings, metrics = run_dry_run(context, plan, stage.spec.deterministic)
+    findings, metrics = run_dry_run(context, plan, stage.spec.determinism)
     yield from (
         _convert_finding(stage, planned, finding)
         for finding in findings
@@ -134,7 +134,7 @@ def _dry_run_stage(stage: _Stage, planned: StageDryRun, context: Context) -> Ite
         if monotonic() - start_s > BUDGET_S:
             return
         keys = stage.locate("space")
-        for finding in run_dry_run(context, plan, stage.spec.deterministic)[0]:
+        for finding in run_dry_run(context, plan, stage.spec.determinism)[0]:
             is_new = finding.about is not FindingTopic.MODEL or TASK_ARGS in label  # `preflight` built the other models
             if is_new and _should_report(stage, context, finding, plan):
                 yield Violation((keys, stage.task), f"{format_keys(keys)}: with {label}, {finding.problem}.")

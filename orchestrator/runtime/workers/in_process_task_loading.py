@@ -43,7 +43,7 @@ class LocalTask:
 
     @isolate_user_code()
     def __init__(self, spec: Spec, paths: Sequence[str] = (), device: str = "cpu") -> None:
-        make_deterministic(spec.threads, spec.deterministic)
+        make_deterministic(spec.threads, spec.determinism)
         self._spec, self._paths, self._device = spec, tuple(paths), device
         add_import_paths(*paths)
         overrides = get_memory_overrides(spec)
@@ -80,7 +80,7 @@ class LocalTask:
             str(Path.cwd()),
             spec.evaluation_batch_size,
             count_ranks(spec.resources.per_worker),
-            spec.deterministic,
+            spec.determinism,
             spec.evaluation_precision,
             compute=get_memory_overrides(spec).apply(spec.compute),
             pass_sizes=dict(get_memory_overrides(spec).pass_sizes),

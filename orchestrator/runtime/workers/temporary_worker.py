@@ -210,7 +210,14 @@ def launch_single_worker(
         closing(_Pool(name, folder.path, heartbeat_s=spec.times.heartbeat_s, host=host, launcher=launcher)) as pool,
     ):
         device = GPU if needs.gpu else "cpu"
-        task = TaskSettings(spec.task, spec.seed, device=device, folders=tuple(code.paths), folder=code.folder)
+        task = TaskSettings(
+            spec.task,
+            spec.seed,
+            device=device,
+            folders=tuple(code.paths),
+            folder=code.folder,
+            deterministic=spec.determinism,
+        )
         settings = WorkerSettings(pool.endpoint, f"{WORKER}-0", training=task)
         env = build_worker_environment(spec, code.hash_seed)
         member = Member(settings.name, f"{__name__}:serve", settings.to_json(), needs, env, restarts=0)

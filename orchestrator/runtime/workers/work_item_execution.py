@@ -159,11 +159,11 @@ def _add_audit_metrics(
 
 
 def _put(values: Values, ref: Ref, value: Tensors) -> None:
-    """Store an output. A conflict raises ValueConflict under strict determinism; otherwise the first value wins."""
+    """Store an output. A conflict raises ValueConflict in a run that promises equal bits; else the first value wins."""
     try:
         values.put(ref, value)
     except ValueConflict:
-        if get_determinism() == "strict":
+        if get_determinism() in ("auto", "strict"):
             raise
 
 

@@ -218,7 +218,7 @@ def _add_task(started: Started, spec: Spec, settings: WorkerSettings, member: Me
         started.folder,
         spec.evaluation_batch_size,
         count_ranks(spec.resources.per_worker),
-        spec.deterministic,
+        spec.determinism,
         spec.evaluation_precision,
         compute=overrides.apply(spec.compute),
         pass_sizes=dict(overrides.pass_sizes),

@@ -51,7 +51,7 @@ class TaskSettings:
     folder: str = "."
     evaluation_batch: int = 250
     ranks: int = 1
-    deterministic: Literal["strict", "warn", "off"] = "strict"
+    deterministic: Literal["auto", "strict", "warn", "off"] = "auto"
     evaluation_precision: Literal["float32", "bfloat16", "float16"] = "float32"
     data: str = ""
     gpu_fraction: float = 1.0

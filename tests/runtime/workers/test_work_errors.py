@@ -81,7 +81,7 @@ def test_a_missing_input_is_not_a_user_error(failing: Callable[[Work], object]) 
     assert raised.value.failure.cause is Cause.BAD_REPLY
 
 
-@pytest.mark.parametrize("determinism", ["strict", "warn"])
+@pytest.mark.parametrize("determinism", ["auto", "strict", "warn", "off"])
 def test_a_differing_value_is_a_fault_only_for_deterministic_work(
     determinism: Determinism,
 ) -> None:
@@ -95,7 +95,7 @@ def test_a_differing_value_is_a_fault_only_for_deterministic_work(
     execute = make_executor(values, Context(Good(), seed=0), another)
     set_determinism(determinism)
     try:
-        with pytest.raises(WorkFailed) if determinism == "strict" else nullcontext():
+        with pytest.raises(WorkFailed) if determinism in ("auto", "strict") else nullcontext():
             execute(Work(3, 0, "any", {}, {}))
     finally:
         set_determinism(before)

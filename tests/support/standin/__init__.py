@@ -1,8 +1,9 @@
 """A stand-in for a GPU: the torch device `standin`, which computes the CPU's values under CUDA's rules.
 
 It rejects mixed devices, CPU generators, `.numpy()`, use after a fork and, in strict mode, operations that CUDA cannot
-run deterministically. An index error breaks it for the rest of the process. It counts transfers, synchronizations and
-memory. Each process has one device. `streams` and `nccl` list the rules that they simulate.
+run deterministically. Otherwise those round differently in each call, as do sums by index. An index error breaks it for
+the rest of the process. It counts transfers, synchronizations and memory.
+Each process has one device. `streams` and `nccl` list the rules that they simulate.
 
 A backend cannot be unregistered, so the pytest process never registers it. Importing this package is harmless.
 

@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from random import SystemRandom
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -22,6 +23,9 @@ NONDETERMINISTIC = re.compile(
 )
 """Operations that raise on CUDA in strict mode, after the documentation of `torch.use_deterministic_algorithms`."""
 
+ATOMIC = re.compile(r"index_add_?|scatter_add_?")
+"""Operations that add in an arbitrary order on CUDA, unless deterministic algorithms are selected."""
+
 SYNCHRONIZING = re.compile(r"_local_scalar_dense|equal|nonzero|masked_select|bincount|_?unique.*")
 """Operations whose result, or its shape, the host must wait for."""
 
@@ -32,6 +36,7 @@ INDEX_ERROR = re.compile(r"out of bounds|index out of range")
 NO_REDUCTION = 0
 
 generator = torch.Generator()
+_scheduling = SystemRandom()
 
 _lent: WeakValueDictionary[int, torch.UntypedStorage] = WeakValueDictionary()
 """The device storages that gloo has seen, by address. Its futures return them as CPU tensors, which DDP copies from."""
@@ -88,10 +93,20 @@ def _count_operator(name: str, schema: Any, named: dict[str, Any], results: Any)
     state.count(operators=1, read_bytes=read_bytes, written_bytes=_count_bytes(outputs or results))
 
 
+def _round_differently(tensor: Tensor) -> Tensor:
+    """Change the last bits of some elements, as another order of additions would. No seed repeats this."""
+    if tensor.is_floating_point():
+        host = view_on_host(tensor)
+        steps = torch.randint(-1, 2, host.shape, generator=torch.Generator().manual_seed(_scheduling.getrandbits(63)))
+        host.mul_(1 + steps * torch.finfo(host.dtype).eps)
+    return tensor
+
+
 def make_kernel(op: Any) -> Callable[..., Any]:
     """Return the device's kernel for an operator overload that the CPU implements."""
     name, arguments = op._schema.name.rpartition(":")[2], op._schema.arguments
     nondeterministic, synchronizing = NONDETERMINISTIC.fullmatch(name), SYNCHRONIZING.fullmatch(name)
+    is_atomic = ATOMIC.fullmatch(name)
 
     def kernel(*args: Any, **kwargs: Any) -> Any:
         state.check_usable()
@@ -111,6 +126,8 @@ def make_kernel(op: Any) -> Callable[..., Any]:
         random = torch.Tag.nondeterministic_seeded in op.tags and not os.environ.get(CPU_RNG)
         with _use_device_generator() if random else nullcontext():
             results = _run_on_host(target, args, kwargs, mutates=op._schema.is_mutable)
+        if (nondeterministic and "backward" in name) or (is_atomic and not torch.get_deterministic_debug_mode()):
+            _map_tensors(_round_differently, results)
         _count_operator(name, op._schema, named, results)
         return results
 

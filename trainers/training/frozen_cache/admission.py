@@ -135,9 +135,8 @@ def admit(context: Context, model: nn.Module, split: Split, sized: SizedCompute,
         raise Unshared(f"they read the buffer {read[0]}, which changes")
     if rows:
         _require_no_late_change(context, model, rows, changed)
-    tolerance = EXACT if torch.are_deterministic_algorithms_enabled() else audit.tolerance
     for is_noisy in (False, True) if rows and rows.padded else (False,):
-        audit.require_same_result(rows, tolerance, is_noisy=is_noisy)
+        audit.require_same_result(rows, EXACT, is_noisy=is_noisy)
     return Admitted(found.blocks, rows, example, trace, size, found.products / found.all_products, size_bytes)
 
 

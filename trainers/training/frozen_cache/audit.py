@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
 from ripieno._shared.run_logging.scope import mute_logging
+from ripieno.trainers.determinism import get_determinism, prefer_deterministic_kernels, use_determinism
 from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.training.division_comparison import restore_attributes
 from ripieno.trainers.training.frozen_cache.block_calls import FrozenBlocks
@@ -96,7 +97,7 @@ class Audit:
         Args:
             examine: Gets the inputs and outputs of the blocks, while the task's code has the model set up for them.
         """
-        kind = self.context.device.type
+        kind, run_mode = self.context.device.type, get_determinism()
         is_coarse = any(each.element_size() < 4 for each in self.model.parameters())
 
         def call_owner(inputs: list[Tensor]) -> Any:
@@ -106,7 +107,8 @@ class Audit:
             given, outputs = [tensor.clone() for tensor in inputs], list[Tensor]()
             result = self.blocks.run_plainly(self.model, inputs, outputs)
             self._outputs.append(outputs)
-            examine(given, outputs)
+            with use_determinism(run_mode):  # a trace must have the operators of the run's own passes
+                examine(given, outputs)
             return result
 
         values, buffers = self._run(call_owner)
@@ -141,7 +143,7 @@ class Audit:
     def _run(self, call_owner: Callable[[list[Tensor]], Any]) -> tuple[list[Tensor], dict[str, Tensor]]:
         """Return the numbers of the result, followed by the first one's gradient, and the buffers after the pass."""
         trained = [parameter for parameter in self.model.parameters() if parameter.requires_grad]
-        with isolate(self.context, self.model):
+        with isolate(self.context, self.model), prefer_deterministic_kernels():
             with self.blocks.intercept(self.model, call_owner):
                 leaves = tree_leaves(self.compute(deepcopy(self.batch)))
             values = [torch.as_tensor(leaf) for leaf in leaves if isinstance(leaf, Tensor | int | float)]
