@@ -3,6 +3,7 @@
 #   PYTHON=/path/to/python3   interpreter; default: python3.14, or else python3
 #   TORCH_INDEX=URL           package index for torch; https://download.pytorch.org/whl/cpu is the small CPU-only build
 #   WORKER_GPUS=N             GPUs for each of the eight workers of `make run`: 0.125 on one GPU, 1 on eight
+#   OPTIONS='--part checks'   options of `python -m benchmarks gpu`, for `make gpu`
 SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
@@ -28,7 +29,7 @@ BRIEFLY := awk '/^Collecting / && ++found % 40 == 0 { print "  " found " package
 install = $(PIP) --quiet uv && $(UV) --editable '$(1)' 2>&1 | { grep -v '^ ' || true; } \
 	|| { echo "uv failed; falling back to pip"; $(PIP) --editable '$(1)' | $(BRIEFLY); }
 
-.PHONY: help run train test test-all test-change soak check docs format protos install clean
+.PHONY: help run train gpu test test-all test-change soak check docs format protos install clean
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 15
 
@@ -60,6 +61,9 @@ train: $(RUNS)   ## train on Fashion-MNIST (or MNIST-1D) with 4 Ray workers, one
 
 # One process more than there are cores, because tests spend a third of their time waiting for other processes.
 PYTEST := $(BIN)/python -m pytest -n $$(($$(getconf _NPROCESSORS_ONLN) + 1)) --maxprocesses 4 --dist loadfile --no-loadscope-reorder
+gpu: $(STAMP)    ## check Ripieno on this machine's GPU, and time it beside plain PyTorch; at most 20 minutes
+	@$(BIN)/python -m benchmarks gpu $(OPTIONS)
+
 test: $(STAMP)   ## the quick tests, including every verb, the controller on Ray and two balanced ranks
 	$(PYTEST) -m "not slow and not soak"
 

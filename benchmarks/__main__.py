@@ -25,6 +25,7 @@ BENCHMARKS = {
     "fine_tuning_memory": "peak memory of fine-tuning MiniLM; needs the Hub",
     "gallery": "scores of the tasks in examples/gallery against plain loops, and plots of their models; --part NAME",
     "gangs": "a two-process worker against torchrun and Ray Train; --part ddp, fsdp, deepspeed, quorums or memory",
+    "gpu": "the product on one GPU, and its speed beside plain PyTorch; --part checks, steps, rounds or adapter",
     "peak_memory": "a worker's peak memory by verb, also at ten times the count; or --part engine or distilbert",
     "regressions": "four programs under this code and under the previous release, in turn; --part NAME",
     "result_checks": "the time of the checks of splits, transforms and the model file, as a share of a minute",
@@ -60,11 +61,15 @@ def main(
     traces: Annotated[
         Path | None, typer.Option("--traces", help="folder of published data, for the benchmarks that use some")
     ] = None,
+    cases: Annotated[str, typer.Option("--cases", help="for gpu: run only these cases, as in train,step-*")] = "",
+    logs: Annotated[Path | None, typer.Option("--logs", help="for gpu: keep the cases' logs in this folder")] = None,
     list_: Annotated[bool, typer.Option("--list", help="list the benchmarks")] = False,
     stored: Annotated[bool, typer.Option("--stored", help="judge benchmarks/results without measuring")] = False,
 ) -> None:
     """Run a benchmark, with its baselines in the same call. Exit with 1 if it misses a claim or a regression bound."""
-    if stored and (quick or json or part or traces):
+    given = {"part": part, "traces": traces, "cases": cases, "logs": logs}
+    options = {name: value for name, value in given.items() if value}
+    if stored and (quick or json or options):
         raise typer.BadParameter("--stored measures nothing, so it takes only a benchmark's name")
     if stored and name in ("", *BENCHMARKS):
         _exit_with_verdicts([report for report in load_stored_reports() if name in ("", report["benchmark"])])
@@ -72,7 +77,6 @@ def main(
         for known, description in BENCHMARKS.items():
             typer.echo(f"{known:21} {description}")
         raise typer.Exit(0 if list_ else 2)
-    options = {name: value for name, value in (("part", part), ("traces", traces)) if value}
     measure = import_module(f"benchmarks.{name}.measure").measure
     if unknown := options.keys() - signature(measure).parameters.keys():
         raise typer.BadParameter(f"{name} has no --{min(unknown)}; leave it out")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import platform
+import shutil
 import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -16,12 +17,16 @@ from typing import Any
 
 from rich.console import Console
 from rich.table import Table
+from rich.text import Text
 
 from ripieno.orchestrator.engine.journal.code_version import hash_sources
 
 FILE_WIDTH = 200  # line width when the output is not a terminal
 REFERENCE_LOOPS_PER_S = 2_330.0
 """`loops_per_s` on the idle reference machine (2 cores, AMD EPYC)."""
+
+COMMIT_VARIABLE = "BENCHMARK_COMMIT"
+"""Names the commit of a copy that has no history."""
 
 PRODUCT = tuple(f"{package}/**/*.py" for package in ("cluster", "orchestrator", "protos", "trainers"))
 
@@ -60,7 +65,7 @@ class Report:
                 table.add_column(column, justify="right")
             for row in self.rows:
                 if tuple(row) == columns:
-                    table.add_row(*(_format(row[column]) for column in columns))
+                    table.add_row(*(Text(_format(row[column])) for column in columns))
             console.print(table, "")
 
 
@@ -107,12 +112,16 @@ def _without_nan(row: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _format(value: object) -> str:
+    if value != value:
+        return "–"
     if isinstance(value, float):
         return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.3g}"
     return f"{value:,}" if isinstance(value, int) else str(value)
 
 
 def _commit() -> str:
+    if COMMIT_VARIABLE in os.environ or not shutil.which("git"):
+        return os.environ.get(COMMIT_VARIABLE, "")
     git = subprocess.run(["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False)
     return git.stdout.strip()
 
@@ -120,4 +129,5 @@ def _commit() -> str:
 def _gpu() -> str | None:
     import torch
 
-    return torch.cuda.get_device_name() if torch.cuda.is_available() else None
+    device = torch.accelerator.current_accelerator(check_available=True)
+    return None if device is None else str(torch.get_device_module(device).get_device_name())

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from benchmarks.checks import Check, Figure, Kind, select, select_best
+from benchmarks.gpu.results import FAILED, NOT_RUN
 from benchmarks.shared_work.cases import OURS, PEER
 
 ACCUMULATED = "DDP, 4 batches of 4"
@@ -49,6 +50,14 @@ EXTRA_WORK = (  # one more pass over float32 parameters would add 4 bytes
     ("float32 all-reduce", "collectives", "collectives", 7),
     ("float32 all-reduce", "peak, B/parameter", "peak bytes per parameter", 6),
 )
+GPU_TIMES = (
+    ("step time of ResNet-50, GPT-2 and LoRA on a 1B model", ("step-resnet50", "step-gpt2", "step-lora"), 1.03),
+    ("step time of an MLP, and of ResNet-18 on 32 pixels", ("step-mlp", "step-resnet18"), 1.15),
+    ("time of a trial's epoch", ("trial-cnn", "trial-resnet18"), 1.1),
+    ("time of a federated round", ("round-cnn", "round-resnet18"), 1.1),
+    ("start to exit of a 7B adapter's training of two minutes", ("adapter",), 1.3),
+)
+GPU_LOOPS = tuple(case for _, cases, _ in GPU_TIMES for case in cases if case != "adapter")
 FIXED_COSTS = (  # half of each ratio at commit 03c58455b
     ("ripieno run", "search", 2.37),
     ("ripieno run", "federate", 1.64),
@@ -168,9 +177,15 @@ REGRESSION_BOUNDS = (
       for model, limit in OPERATORS.items()),
     Check("step_overhead", "A step with either all-reduce: waits for the device",
           select("waits", system=ALL_REDUCES), "≤", 2),
+    Check("gpu", "Cases on a GPU that failed or were not run",
+          Figure(lambda rows: [sum(row["result"] in (FAILED, NOT_RUN) for row in rows)]), "≤", 0),
 )
 
 GOALS = (
+    # GPUs
+    *(Check("gpu", f"On a GPU, over a plain loop: {text}", select("time ratio", case=cases), "≤", limit)
+      for text, cases, limit in GPU_TIMES),
+    Check("gpu", "On a GPU, over a plain loop: peak GPU memory", select("memory ratio", case=GPU_LOOPS), "≤", 1.1),
     # Scripts
     Check("goodput", "A script's periodic checkpoints: share of the time, %", select("saving, %"), "≤", 2),
     Check("goodput", "A script's periodic checkpoints: further host memory over a rank's state",

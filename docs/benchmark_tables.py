@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 from benchmarks.checks import RESULTS, Row
+from benchmarks.gpu.results import MEASURED, REAL_DEVICES
 from benchmarks.shared_work.cases import CASES
 from docs.benchmark_summaries import list_headlines, list_results, list_verdicts
 
@@ -102,7 +103,9 @@ def format_hardware(reports: Sequence[Row]) -> str:
     """Describe the machines of these results, as in "2 CPU cores (AMD EPYC)"."""
     cores = " or ".join(map(str, sorted({report["machine"]["cores"] for report in reports})))
     cpus = ", ".join(sorted({re.sub(r"\(R\)| Processor.*", "", report["machine"]["cpu"]) for report in reports}))
-    return f"{cores} CPU {'core' if cores == '1' else 'cores'} ({cpus})"
+    gpus = " or ".join(sorted({report["machine"].get("gpu") or "" for report in reports} - {""}))
+    host = f"{cores} CPU {'core' if cores == '1' else 'cores'} ({cpus})"
+    return f"one {gpus} and {host}" if gpus else host
 
 
 @dataclass(frozen=True)
@@ -158,6 +161,25 @@ class Table:
         headings = list(dict.fromkeys(name for _, name in cells))
         body = [[*line, *(cells.get((line, name), "–") for name in headings)] for line in dict.fromkeys(lines)]
         return format_table([*self.columns, *headings], body)
+
+
+def format_gpu_table() -> str:
+    """Return the table of `make gpu`. Raises ValueError for a result that is tiny, or not from a real GPU."""
+    settings = {file.name: load_report(file.stem)["settings"] for file in RESULTS.glob("gpu*.json")}
+    for name, given in settings.items():
+        if given["device"] not in REAL_DEVICES or given["size"] != "full":
+            raise ValueError(f"{name} is of the {given['size']} size on {given['device']}, so it says nothing of a GPU")
+    columns: dict[str, Cell] = {
+        "Case": lambda row: f"`{row['case']}`",
+        "Result": "result",
+        "Time, ms": "ms",
+        "Plain, ms": "plain, ms",
+        "Time over plain": "time ratio",
+        "GPU memory over plain": "memory ratio",
+        "Note": lambda row: "" if row["result"] == MEASURED else row["note"].replace("|", "/"),
+    }
+    versions = " and ".join(sorted({given["torch"] for given in settings.values()}))
+    return Table("gpu", "gpu*", columns, note=f"PyTorch was {versions}.")()
 
 
 def with_range(name: str) -> Cell:
@@ -222,6 +244,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "claims": lambda: format_lines(list_verdicts("claim")),
     "regression_bounds": lambda: format_lines(list_verdicts("regression bound")),
     "goals": lambda: format_lines(list_verdicts("goal")),
+    "gpu": format_gpu_table,
     "regressions": Table(
         "regressions", "regressions",
         {"Program": "program", "This code, s": with_range("now, s"), "Previous release, s": with_range("release, s")},

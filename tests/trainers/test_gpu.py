@@ -1,4 +1,4 @@
-"""Tests that need real GPUs: CUDA's kernels and errors, and NCCL. Run them with `pytest -m gpu`."""
+"""What `make gpu` leaves out: two GPUs and quantized bases. Run these tests with `pytest -m gpu`."""
 
 from contextlib import closing
 from importlib.util import find_spec
@@ -38,33 +38,19 @@ def run_spec(state, task, gpu, **section):
     return outcome
 
 
+@two_gpus
 @pytest.mark.parametrize(
     ("workers", "gpu", "trainer"),
-    [
-        (1, 1, None),
-        (2, 0.4, None),
-        (1, 1, "fsdp"),
-        (1, 1, ZERO_3),
-        pytest.param(2, 1, None, marks=two_gpus),
-        pytest.param(2, 1, "fsdp", marks=two_gpus),
-        *(pytest.param(1, 2, trainer, marks=two_gpus) for trainer in ("ddp", "fsdp", ZERO_3)),
-    ],
+    [(2, 1, None), (2, 1, "fsdp"), (1, 2, "ddp"), (1, 2, "fsdp"), (1, 2, ZERO_3)],
     ids=str,
 )
 def test_gpu_training_matches_the_cpu_and_replays_exactly(tmp_path, workers, gpu, trainer):
     train = {"workers": workers, "batch_size": 10, "quorum": "full", "optimizer": {"name": "adamw", "lr": 0.01}}
     on_cpu = run_spec(tmp_path, "gpt_task:Tiny", 0, train=train)
-    on_gpu = run_spec(tmp_path, "gpt_task:OnMeta", gpu, train={**train, "trainer": trainer})
+    on_gpu = run_spec(tmp_path, "gpt_task:OnMeta", gpu, train={**train, "trainer": trainer}, deterministic="strict")
     assert on_gpu.metrics["test_loss"] == pytest.approx(on_cpu.metrics["test_loss"], rel=1e-3)
     if trainer is None:
         assert replay(on_gpu.run, state=tmp_path).weights_sha256 == on_gpu.weights_sha256
-
-
-def test_a_device_side_assert_fails_only_its_trial(tmp_path):
-    space = {"model.width": {"int": [8, 11]}}
-    search = {"workers": 1, "space": space, "method": "grid", "epochs": 1, "confirm": None}
-    outcome = run_spec(tmp_path, "faulty_device_tasks:Words", 1, search=search)
-    assert dict(outcome.faults.failures) == {"user error": 2}  # both attempts of one trial
 
 
 @pytest.mark.skipif(not all(map(find_spec, ("bitsandbytes", "torchao"))), reason="pip install '.[quantization]'")
