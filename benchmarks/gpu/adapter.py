@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 
 from benchmarks.gpu.programs.models import BASE
@@ -31,7 +30,6 @@ def measure_adapter(session: Session) -> None:
 
 def _compare(session: Session, name: str, workload: Workload) -> None:
     base = {BASE: str(save_base(session, workload.base))}
-    os.sync()  # or the first side would share the disk with the writing of the base
     spec = workload.make_spec(is_tiny=session.is_tiny)
     with Project(session, f"{name}-plain", PLAIN_LIMIT_S) as project:
         project.environment |= base

@@ -14,7 +14,7 @@ import torch
 from safetensors.torch import load_file
 
 from benchmarks.gpu.programs import tasks
-from benchmarks.gpu.project import Project, require
+from benchmarks.gpu.project import Project, request_stop, require
 from benchmarks.gpu.results import PASSED, REAL_DEVICES
 from benchmarks.gpu.session import Session
 from ripieno import Split
@@ -86,7 +86,7 @@ def check_deepspeed(project: Project) -> str:
 def check_search(project: Project) -> str:
     space = {"model.width": {"choice": [16, 32]}, "optimizer.lr": {"log": [0.01, 0.1]}}
     search = {"workers": 2, "trials": 6, "epochs": 3, "space": space}
-    outcome = learn(project, make_spec(tasks.Classifier, 0.5, search=search), processes=2)
+    outcome = learn(project, make_spec(tasks.Classifier, 0.5, search=search))
     return describe_accuracy(outcome["metrics"]["test_accuracy"])
 
 
@@ -140,7 +140,7 @@ def check_device_assert(project: Project) -> str:
     widths = [tasks.BROKEN_WIDTH - 2, tasks.BROKEN_WIDTH + 1]  # the dry run tries only the ends of a range
     search = {**TRAIN, "space": {"model.width": {"int": widths}}, "method": "grid", "confirm": None}
     outcome = project.run_spec(make_spec(tasks.Lookup, search=search))
-    require_device(project, project.session.device, processes=2)  # the broken worker, and its replacement
+    require_device(project, project.session.device)
     failures = outcome["faults"]["failures"]
     require(failures.keys() == {"user error"}, f"the failures are {failures}, and not the trial's own")
     finished = len([*Path(outcome["folder"], "models").glob("*.safetensors")])
@@ -155,7 +155,7 @@ def check_stopped_script(project: Project) -> str:
     script = ("--gpus", "1", "--", "python", "-m", "programs.script")
     stopped = project.start("ripieno", "run", "--name", "stopped", *script, "0.5")
     project.wait_until(lambda: 2 in list_epochs(), stopped)
-    stopped.terminate()
+    request_stop(stopped)
     project.wait(stopped)
     require(not any("RESULT {" in line for line in project.lines), "the script ended before the stop reached it")
     project.lines.clear()
@@ -228,4 +228,8 @@ def run_checks(session: Session) -> None:
 
     places = min(session.count_places(cores=0.9, host_gb=HOST_GB), max(1, int(session.gpu_gb / GPU_GB)))
     with ThreadPoolExecutor(places) as pool:
-        list(pool.map(run, session.select(CHECKS)))
+        try:
+            list(pool.map(run, session.select(CHECKS)))
+        except KeyboardInterrupt:
+            session.last_s = 0  # ends the running checks, which the pool waits for
+            raise

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import shutil
 import sys
 import time
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Self
+
+import psutil
 
 from benchmarks.gpu.session import CaseFailed, NoTimeLeft, Session
 from ripieno.cluster.subprocess_supervision import CommandExit, SupervisedCommand
@@ -31,6 +34,15 @@ OTHER_SERVERS = ("RAY_ADDRESS", "RAY_API_SERVER_ADDRESS", "RIPIENO_ACCESS", "RIP
 def require(condition: object, problem: str) -> None:
     if not condition:
         raise CaseFailed(problem)
+
+
+def request_stop(command: SupervisedCommand) -> None:
+    """Send SIGTERM to the command alone, as `kill` does. Its `terminate` would also reach a run's fork server."""
+    with suppress(psutil.NoSuchProcess):
+        for supervisor in psutil.Process(command.pid).children():
+            # The supervisor also adopts the command's daemons, which are younger.
+            for program in sorted(supervisor.children(), key=psutil.Process.create_time)[:1]:
+                program.terminate()
 
 
 class Project:
@@ -66,19 +78,18 @@ class Project:
 
     def allow(self, limit_s: float) -> None:
         """Set the time limit anew, from now."""
-        self._last_s = min(time.monotonic() + limit_s, self.session.last_s)
+        self._last_s = time.monotonic() + limit_s
 
     def start(self, module: str, *words: str) -> SupervisedCommand:
         """Start `python -m MODULE WORDS`."""
         self._record("$", shlex.join([module, *words]))
         arguments = [sys.executable, "-m", module, *words]
-        command = SupervisedCommand(arguments, env=self.environment, cwd=self.folder, grace_s=90, on_line=self._record)
+        command = SupervisedCommand(arguments, env=self.environment, cwd=self.folder, on_line=self._record)
         return self._stack.enter_context(command)
 
     def wait(self, command: SupervisedCommand) -> CommandExit:
-        end = command.wait(max(0, self._last_s - time.monotonic()))
-        if end is None:
-            raise self._describe_delay()
+        while (end := command.wait(POLL_S)) is None:
+            self._check_time()
         self._record("$", end.describe())
         return end
 
@@ -87,8 +98,7 @@ class Project:
         while not condition():
             if end := command.wait(POLL_S):
                 raise self._describe_exit(end)
-            if time.monotonic() > self._last_s:
-                raise self._describe_delay()
+            self._check_time()
 
     def run(self, module: str, *words: str) -> None:
         if (end := self.wait(self.start(module, *words))).code:
@@ -128,7 +138,10 @@ class Project:
         self._log.write(f"{time.monotonic() - self._began_s:6.1f} {source} {line}\n")
 
     def _describe_exit(self, end: CommandExit) -> CaseFailed:
-        return CaseFailed(f"{self.folder.name} {end.describe()}: {' '.join(self.lines[-4:])[-220:]}")
+        errors = [line for line in self.lines if re.search(r"(?i)error:|exception:", line)]
+        cause = errors[-1] if errors else " ".join(self.lines[-4:])
+        return CaseFailed(f"{self.folder.name} {end.describe()}: {cause}")
 
-    def _describe_delay(self) -> CaseFailed:
-        return CaseFailed(f"{self.folder.name} reached its time limit after: {' '.join(self.lines[-2:])[-200:]}")
+    def _check_time(self) -> None:
+        if time.monotonic() > min(self._last_s, self.session.last_s):
+            raise CaseFailed(f"{self.folder.name} reached its time limit after: {' '.join(self.lines[-2:])[-200:]}")

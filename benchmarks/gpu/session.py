@@ -50,6 +50,7 @@ class Session:
     logs: Path
     scratch: Path
     rows: list[dict[str, Any]] = field(default_factory=list)
+    began_s: float = field(default_factory=time.monotonic)
     last_s: float = field(default_factory=lambda: time.monotonic() + TOTAL_S)
 
     def select(self, names: Iterable[str]) -> list[str]:
@@ -94,7 +95,7 @@ class Session:
             for unit, pair in compared.items()
             if pair is not NO_COMPARISON
         ]
-        elapsed_s = time.monotonic() - self.last_s + TOTAL_S
+        elapsed_s = time.monotonic() - self.began_s
         print(
             f"{elapsed_s:4.0f} s  {self.rows[-1]['case']}: {'; '.join([result, *figures, note])}\n", end="", flush=True
         )

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from statistics import median
 from typing import NamedTuple
 
 from benchmarks.gpu.programs.models import BASE
 from benchmarks.gpu.programs.stopwatch import TIMING, Timing
-from benchmarks.gpu.project import Project
+from benchmarks.gpu.project import Project, request_stop
 from benchmarks.gpu.results import MEASURED, TOO_LARGE
-from benchmarks.gpu.session import TOTAL_S, Comparison, Session
+from benchmarks.gpu.session import TOTAL_S, CaseFailed, Comparison, Session
 from benchmarks.gpu.workloads import Workload, describe_shortage, save_base
 
 TURNS = 3
 TURN_S, TINY_TURN_S = 1.0, 0.05
-START_LIMIT_S, TURN_LIMIT_S = 180.0, 45.0
+START_LIMIT_S, TURN_LIMIT_S, STOP_LIMIT_S = 180.0, 45.0, 10.0
 HOST_GB = 10.0
 
 
@@ -51,6 +51,16 @@ class Side:
         file = self._gate / f"turn-{number}"
         self.project.wait_until(lambda: file.exists() and file.read_text().endswith("\n"), self._command)
         return Turn(*json.loads(file.read_text()))
+
+    def stop(self) -> None:
+        """Let the training go on until it has noticed the stop. A killed run would leave its shared memory behind."""
+        self.project.allow(STOP_LIMIT_S)
+        request_stop(self._command)
+        (self._gate / "end").touch()
+
+    def wait_for_exit(self) -> None:
+        with suppress(CaseFailed):  # it is then killed
+            self.project.wait(self._command)
 
     def take_turn(self) -> None:
         number = len(self.turns) + 1
@@ -102,6 +112,11 @@ def _measure_group(part: str, group: Mapping[str, Workload], session: Session) -
         for name in list(sides):
             with contain_failure(name):
                 _compare(part, name, *sides[name])
+        measured = [side for pair in sides.values() for side in pair]
+        for side in measured:
+            side.stop()
+        for side in measured:
+            side.wait_for_exit()
 
 
 def _compare(part: str, name: str, ours: Side, plain: Side) -> None:

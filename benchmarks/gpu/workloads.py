@@ -78,7 +78,7 @@ class Workload(NamedTuple):
 STEPS: Mapping[str, Workload] = {
     "step-mlp": Workload("train", "Mlp", 64, 800, 1),
     "step-resnet18": Workload("train", "ResNet18", 128, 400, 2, "bfloat16"),
-    "step-resnet50": Workload("train", "ResNet50", 64, 2000, 5, "bfloat16", loaders=4),
+    "step-resnet50": Workload("train", "ResNet50", 64, 500, 5, "bfloat16", loaders=4),
     "step-gpt2": Workload("train", "Gpt2", 8, 2000, 16, "bfloat16"),
     "step-lora": Workload("train", "Lora", 4, 2000, 11, "bfloat16", base="1B"),
 }

@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
 from ripieno import Split
-from ripieno.distributed import balance, is_resumed, register_state
+from ripieno.distributed import balance, ignore_state, is_resumed, register_state
 
 from .tasks import BATCH, Dropout
 
@@ -25,6 +25,8 @@ def main(pause_s: float) -> None:
     torch.backends.cudnn.deterministic = True  # or two uninterrupted runs would differ too
     device = torch.accelerator.current_accelerator()
     assert device is not None
+    # A backend that is written in Python keeps its counters in modules, which the audit would take for the script's.
+    ignore_state(*(module for name, module in list(sys.modules.items()) if device.type in name.split(".")))
     dist.init_process_group(dist.get_default_backend_for_device(device))
     torch.manual_seed(0)
     data = Dropout().data(Split.TRAIN)

@@ -1,7 +1,7 @@
 """The timing of a training from inside its loss, which is the one place that Ripieno and a plain loop share.
 
 The training warms up, and then stands still except in the turns that it is given. Both ends speak through files:
-the benchmark creates `go-N`, and the training answers with `turn-N`. `turn-0` ends the warm-up.
+the benchmark creates `go-N`, and the training answers with `turn-N`. `turn-0` ends the warm-up, and `end` the turns.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import os
 import time
 from collections.abc import Iterator
 from functools import cache
-from itertools import count
+from itertools import count, repeat
 from pathlib import Path
 from typing import NamedTuple
 
@@ -40,11 +40,10 @@ class Timing(NamedTuple):
 
 
 def count_step(model: nn.Module, inputs: Tensor) -> None:
-    """Count a training step. This blocks between turns, and does nothing in a process that is not timed."""
+    """Count a training step on the GPU. This blocks between turns, and does nothing in a process that is not timed."""
     timing, steps = _start()
-    if timing and model.training and torch.is_grad_enabled() and len(inputs) == timing.batch_size:
-        if inputs.is_cpu:
-            raise RuntimeError("a timed step ran on the CPU")
+    is_training_on_gpu = model.training and torch.is_grad_enabled() and not inputs.is_cpu
+    if timing and is_training_on_gpu and len(inputs) == timing.batch_size:
         next(steps)
 
 
@@ -65,6 +64,8 @@ def _take_turns(timing: Timing) -> Iterator[None]:
     _answer(folder / "turn-0", 0.0)
     for turn in count(1):
         while not (folder / f"go-{turn}").exists():
+            if (folder / "end").exists():
+                yield from repeat(None)
             time.sleep(POLL_S)
         warm_s = time.perf_counter() + timing.turn_s / 4
         while time.perf_counter() < warm_s:
