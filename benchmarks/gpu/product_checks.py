@@ -137,15 +137,15 @@ def check_non_finite_loss(project: Project) -> str:
 
 
 def check_device_assert(project: Project) -> str:
-    widths = [tasks.BROKEN_WIDTH - 2, tasks.BROKEN_WIDTH + 1]  # the dry run tries only the ends of a range
+    widths = [tasks.BROKEN_WIDTH - 1, tasks.BROKEN_WIDTH + 1]  # the dry run tries only the ends of a range
     search = {**TRAIN, "space": {"model.width": {"int": widths}}, "method": "grid", "confirm": None}
     outcome = project.run_spec(make_spec(tasks.Lookup, search=search))
     require_device(project, project.session.device)
     failures = outcome["faults"]["failures"]
     require(failures.keys() == {"user error"}, f"the failures are {failures}, and not the trial's own")
     finished = len([*Path(outcome["folder"], "models").glob("*.safetensors")])
-    require(finished == 3, f"{finished} of the three sound trials gave a model")
-    return f"{describe_accuracy(outcome['metrics']['test_accuracy'])}, one of four trials failed"
+    require(finished == 2, f"{finished} of the two sound trials gave a model")
+    return f"{describe_accuracy(outcome['metrics']['test_accuracy'])}, one of three trials failed"
 
 
 def check_stopped_script(project: Project) -> str:

@@ -63,7 +63,7 @@ class Project:
         programs = Path(__file__).with_name("programs")
         shutil.copytree(programs, self.folder / "programs", ignore=shutil.ignore_patterns("__pycache__"))
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(OTHER_SERVERS)}
-        self.environment = inherited | OFFLINE | {"PYTHONUNBUFFERED": "1"}
+        self.environment = inherited | OFFLINE | {"PYTHONUNBUFFERED": "1", "PYTHONFAULTHANDLER": "1"}
         self.environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         self.environment["XDG_STATE_HOME"] = str(session.scratch / ".state" / name)
         self._stack = ExitStack()
