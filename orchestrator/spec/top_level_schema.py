@@ -265,7 +265,7 @@ class Spec(OneVerb):
     tf32: bool | None = Field(
         default=None,
         description="allow TF32 in float32 matrix products and convolutions on NVIDIA GPUs. Default: torch's own "
-        "setting, which allows TF32 only in convolutions",
+        "setting, which allows TF32 only in convolutions and recurrent layers",
     )
     activation_checkpointing: bool | list[str] = Field(
         default=False,

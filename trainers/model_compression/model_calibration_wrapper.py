@@ -15,6 +15,7 @@ from ripieno.trainers.errors import suggest_name
 from ripieno.trainers.model_compression.method_interface import CompressionInvalid
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.models.layer_input_gram_matrices import find_linear_layers, record_input_grams
+from ripieno.trainers.models.recurrent_layers import allow_eval_gradients
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.losses import compute_loss
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
@@ -128,7 +129,8 @@ class CompressibleModel:
         values = {name: self._get_on_device(name) for name in self.parameters}
         values |= {name: value.to(values[name]) for name, value in (replaced or {}).items()}
         named = {f"model.{name}": values[first] for name, first in self._first_names.items()}
-        loss: Tensor = functional_call(self._loss, named, (batch,), tie_weights=False)
+        with allow_eval_gradients(self._loss):
+            loss: Tensor = functional_call(self._loss, named, (batch,), tie_weights=False)
         return loss
 
     def compute_outputs(self, batch: Any, replaced: Tensors | None = None) -> Tensor:

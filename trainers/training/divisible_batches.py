@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from ripieno._shared.pass_sizes import TRAINING
+from ripieno.trainers.models.recurrent_layers import allow_eval_gradients
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.losses import compute_loss, run_batch_backward
 from ripieno.trainers.training.epoch_batches import split_into_micro_batches
@@ -47,7 +48,7 @@ def run_divisible_backward(context: Context, module: nn.Module, batch: Any) -> f
         loaded = context.batch(batch.split, indices) if loaded is None else loaded
         return compute_loss(context.task, module, loaded, len(indices))
 
-    with context.division.guard_training(module):
+    with context.division.guard_training(module), allow_eval_gradients(module):
         if not isinstance(batch, DividedBatch):
             return run_batch_backward(context.task, module, batch).mean.item()
         weights = None

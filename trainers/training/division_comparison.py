@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from copy import deepcopy
 from math import inf, isclose, isfinite
 from typing import Any, NamedTuple, TypeAlias
@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from ripieno.trainers.determinism import prefer_deterministic_kernels
+from ripieno.trainers.models.recurrent_layers import allow_eval_gradients, is_recurrent
 from ripieno.trainers.rng_seeding import fork_rngs
 from ripieno.trainers.training.batch_division import is_out_of_memory
 from ripieno.trainers.training.mean_denominators import DenominatorWatch, MeanId, name_operator
@@ -151,9 +152,12 @@ def compare_means(
     def note_precision(module: nn.Module, inputs: object, output: object) -> None:
         nonlocal is_coarse
         if isinstance(output, Tensor) and output.is_floating_point():
-            is_coarse |= output.element_size() < 4 or (output.is_cuda and _uses_tf32(module))
+            is_coarse |= output.element_size() < 4
+        if is_recurrent(module):  # cuDNN's recurrent kernels use TF32 by default
+            is_coarse |= any(not parameter.is_cpu for parameter in module.parameters())
 
     def run(batch: Any, differentiated: Sequence[Tensor] = (), disturbed: int | None = None) -> _Pass:
+        nonlocal is_coarse
         batch = deepcopy(batch)
         with (
             torch.set_grad_enabled(bool(parameters)),  # a loss may take gradients itself
@@ -167,6 +171,7 @@ def compare_means(
                 name: Outcome(_read(value), _sample_gradient(value, differentiated), _read(weight), denominators)
                 for name, (value, weight) in means.items()
             }
+        is_coarse |= watch.has_tf32
         return _Pass(outcomes, denominators, squares, watch.has_class_weights)
 
     with ExitStack() as stack:
@@ -178,6 +183,7 @@ def compare_means(
             _remove_dropout(module)
             if not isinstance(module, torch.jit.ScriptModule):
                 stack.enter_context(module.register_forward_hook(note_precision))
+        stack.enter_context(allow_eval_gradients(model) if parameters else nullcontext())
         first = run(batches[0])
         whole, *parts = (run(batch, parameters) for batch in batches)
         disturbed = {
@@ -230,10 +236,11 @@ class _Pass(NamedTuple):
 
 
 class _ComparisonWatch(DenominatorWatch):
-    """Also records the square matrices of a pass, and gives all samples the same noise."""
+    """Also records the square matrices of a pass and its use of TF32, and gives all samples the same noise."""
 
     def __init__(self, disturbed: int | None, *, fixes_noise: bool) -> None:
         super().__init__(disturbed)
+        self.has_tf32 = False
         self._fixes_noise = fixes_noise
         self._sides: list[int] = []  # of each operator's output; 0 unless that is square
 
@@ -241,6 +248,8 @@ class _ComparisonWatch(DenominatorWatch):
         output = super().__torch_dispatch__(func, types, args, kwargs)
         is_matrix = isinstance(output, Tensor) and not output.is_nested and output.dim() == 2
         self._sides.append(output.shape[0] if is_matrix and output.shape[0] == output.shape[1] else 0)
+        if isinstance(output, Tensor) and not output.is_cpu:
+            self.has_tf32 |= _may_use_tf32(name_operator(func))
         if self._fixes_noise:
             _fix_noise(name_operator(func), args, output)
         return output
@@ -270,8 +279,9 @@ def _read(value: Tensor | float) -> float:
     return float(value.detach() if isinstance(value, Tensor) else value)
 
 
-def _uses_tf32(module: nn.Module) -> bool:
-    return isinstance(module, nn.Conv1d | nn.Conv2d | nn.Conv3d) or torch.backends.cuda.matmul.fp32_precision == "tf32"
+def _may_use_tf32(operator: str) -> bool:
+    """All convolutions, also transposed and functional ones, use TF32 by default. Matrix products do on request."""
+    return "convolution" in operator or torch.backends.cuda.matmul.fp32_precision == "tf32"
 
 
 def _sample_gradient(loss: Tensor | float, parameters: Sequence[Tensor]) -> Tensor:
@@ -298,7 +308,7 @@ def _remove_dropout(module: nn.Module) -> None:
 
 
 def _fork_rngs(model: nn.Module) -> AbstractContextManager[None]:
-    return fork_rngs(*{parameter.device for parameter in model.parameters() if parameter.is_cuda})
+    return fork_rngs(*{parameter.device for parameter in model.parameters() if not parameter.is_cpu})
 
 
 @contextmanager

@@ -2,8 +2,8 @@
 
 It rejects mixed devices, CPU generators, `.numpy()`, use after a fork and, in strict mode, operations that CUDA cannot
 run deterministically. Otherwise those round differently in each call, as do sums by index. An index error breaks it for
-the rest of the process. It counts transfers, synchronizations and memory.
-Each process has one device. `streams` and `nccl` list the rules that they simulate.
+the rest of the process. It counts transfers, synchronizations and memory. As with cuDNN, a recurrent layer has no
+backward pass in eval mode. Each process has one device. `streams` and `nccl` list the rules that they simulate.
 
 A backend cannot be unregistered, so the pytest process never registers it. Importing this package is harmless.
 

@@ -26,6 +26,7 @@ KEY = "PrivateUse1"
 SEED_OFFSET = 0x57A4D1  # like CUDA, the device draws other numbers than the CPU from the same seed
 AUTOCAST_LOWER = "addmm baddbmm bmm conv1d conv2d conv3d linear matmul mm scaled_dot_product_attention"
 AUTOCAST_FLOAT32 = "cross_entropy_loss group_norm layer_norm log_softmax.int mse_loss nll_loss softmax.int"
+RECURRENT = "lstm.input lstm.data gru.input gru.data rnn_tanh.input rnn_tanh.data rnn_relu.input rnn_relu.data"
 COLLECTIVES = (
     "allreduce_ allreduce_coalesced_ broadcast_ reduce_ allgather_ _allgather_base_ allgather_into_tensor_coalesced_ "
     "gather_ scatter_ reduce_scatter_ _reduce_scatter_base_ reduce_scatter_tensor_coalesced_ alltoall_base_"
@@ -127,9 +128,8 @@ def _patch_python_interfaces() -> None:
 
 
 def _defer_hook_errors() -> None:
-    """Raise a gradient hook's exception when backward ends. Unwinding through a Python device guard would abort."""
-    register_hook, backward = torch.Tensor.register_post_accumulate_grad_hook, torch.autograd.backward
-    errors: list[Exception] = []
+    """Raise a gradient hook's exception when backward ends; see `kernels.backward_errors`."""
+    register_hook, errors = torch.Tensor.register_post_accumulate_grad_hook, kernels.backward_errors
 
     def guard(hook: Any) -> Any:
         def call(tensor: torch.Tensor) -> None:
@@ -142,14 +142,21 @@ def _defer_hook_errors() -> None:
         call.__module__ = getattr(hook, "func", hook).__module__  # a script's audit tells by it whose hook this is
         return call
 
-    @wraps(backward)
-    def run_backward(*args: Any, **kwargs: Any) -> None:
-        backward(*args, **kwargs)
-        if errors:
-            raise errors.pop()
+    def raise_afterwards(differentiate: Any) -> Any:
+        @wraps(differentiate)
+        def run(*args: Any, **kwargs: Any) -> Any:
+            result = differentiate(*args, **kwargs)
+            if errors:
+                first = errors[0]
+                errors.clear()
+                raise first
+            return result
+
+        return run
 
     torch.Tensor.register_post_accumulate_grad_hook = lambda tensor, hook: register_hook(tensor, guard(hook))
-    torch.autograd.backward = run_backward
+    torch.autograd.backward = raise_afterwards(torch.autograd.backward)
+    torch.autograd.grad = raise_afterwards(torch.autograd.grad)
 
 
 @cache  # also keeps the libraries, whose kernels are removed when they are freed
@@ -168,6 +175,8 @@ def register() -> tuple[Library, ...]:
             aten.impl("_thnn_fused_lstm_cell", kernels.run_lstm_cell, key)
             aten.impl("_thnn_fused_gru_cell", kernels.run_gru_cell, key)
             aten.impl("_has_compatible_shallow_copy_type", lambda a, b: not (a.is_meta or b.is_meta), key)
+        for name in RECURRENT.split():
+            aten.impl(name, kernels.make_recurrent_kernel(_find_operator(torch.ops.aten, name)), f"Autograd{KEY}")
         for key in ("Conjugate", "Negative"):  # their fallbacks resolve a view by copying it, and would recurse forever
             aten.impl("_copy_from", fallthrough_kernel, key)
         for name in COLLECTIVES.split():

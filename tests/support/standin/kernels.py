@@ -36,6 +36,10 @@ INDEX_ERROR = re.compile(r"out of bounds|index out of range")
 NO_REDUCTION = 0
 
 generator = torch.Generator()
+
+backward_errors: list[Exception] = []
+"""Raised when the backward pass ends. Unwinding through a Python device guard would abort the process."""
+
 _scheduling = SystemRandom()
 
 _lent: WeakValueDictionary[int, torch.UntypedStorage] = WeakValueDictionary()
@@ -219,6 +223,24 @@ def make_autocast_kernel(op: Any, *, lower: bool) -> Callable[..., Any]:
     def kernel(*args: Any, **kwargs: Any) -> Any:
         with torch._C._ExcludeDispatchKeyGuard(autocast):
             return op(*_map_tensors(cast, args), **{key: _map_tensors(cast, one) for key, one in kwargs.items()})
+
+    return kernel
+
+
+def make_recurrent_kernel(op: Any) -> Callable[..., Any]:
+    """Return the kernel of a whole recurrent layer. As with cuDNN, it has a backward pass only in training mode."""
+    position = [argument.name for argument in op._schema.arguments].index("train")
+
+    def refuse(gradient: Tensor) -> None:
+        backward_errors.append(RuntimeError("cudnn RNN backward can only be called in training mode"))
+
+    def kernel(*args: Any) -> Any:
+        outputs = op.decompose(*args)
+        if torch.backends.cudnn.enabled and not args[position]:
+            for output in outputs:
+                if output.requires_grad:
+                    output.register_hook(refuse)
+        return outputs
 
     return kernel
 

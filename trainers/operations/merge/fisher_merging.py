@@ -12,6 +12,7 @@ from ripieno.trainers.merging import Kept, Plan, merge, wrap_weights
 from ripieno.trainers.merging.method_interface import merge_method
 from ripieno.trainers.merging.method_registry import FISHER
 from ripieno.trainers.models.flat_parameters import FlatModel
+from ripieno.trainers.models.recurrent_layers import allow_eval_gradients
 from ripieno.trainers.operations.merge.batch_norm_calibration import (
     DataMergeParams,
     finalize_merge,
@@ -56,7 +57,7 @@ def _estimate_fisher(context: Context, model: FlatModel, weights: Tensors, sampl
     model.load(weights)
     model.module.eval()
     for sample in samples.split(1):
-        with context.randomness():
+        with context.randomness(), allow_eval_gradients(model.module):
             run_batch_backward(context.task, model.module, context.batch(Split.TRAIN, sample))
         total.addcmul_(gradient := model.take_gradient()[PARAMETERS].float(), gradient)
     return total.div_(len(samples))
