@@ -3,6 +3,7 @@
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from functools import partial
 
 import pytest
@@ -36,8 +37,8 @@ def on_each(call, items):
     return [pool.submit(call, item) for item in items]
 
 
-def start_groups(size=2):
-    store, groups = torch.distributed.HashStore(), [Group(standin.get_device()) for _ in range(size)]
+def start_groups(size=2, **options):
+    store, groups = torch.distributed.HashStore(), [Group(standin.get_device(), **options) for _ in range(size)]
     return groups, on_each(lambda rank: groups[rank].connect(store, rank, size, "127.0.0.1"), range(size))
 
 
@@ -78,11 +79,30 @@ def test_an_initialization_that_hangs_is_aborted():
     os.environ["NCCL_COMM_BLOCKING"], nccl_backend.INIT_TIMEOUT_S, nccl_backend.ABORT_S = "1", 2, 1.5
     backends, begun = [], threading.Barrier(3)
     NCCL.initialize = lambda backend: (backends.append(backend), begun.wait())
-    groups, connecting = start_groups()
+    groups, connecting = start_groups(timeout=timedelta(seconds=10))
     begun.wait()
     for group in groups:
         group.close()
     assert all(isinstance(future.exception(20), ExchangeAborted) for future in connecting)
+    assert all(backend.aborted.wait(20) for backend in backends)
+
+
+def test_a_new_group_connects_while_an_abandoned_initialization_hangs():
+    initialize, begun = NCCL.initialize, threading.Event()
+    NCCL.initialize = lambda backend: begun.set()
+    store, abandoned = torch.distributed.HashStore(), [Group(standin.get_device()) for _ in range(2)]
+    for rank, group in enumerate(abandoned):
+        threading.Thread(target=group.connect, args=(store, rank, 2, "127.0.0.1"), daemon=True).start()
+    begun.wait()
+    NCCL.initialize = initialize
+    assert all(group.connected for group in connect())
+
+
+def test_closing_a_group_aborts_its_communicator_on_every_member():
+    groups = connect(3)
+    backends = [group._bulk for group in groups]
+    for group in groups:
+        group.close()
     assert all(backend.aborted.wait(20) for backend in backends)
 
 

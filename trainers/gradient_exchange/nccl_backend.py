@@ -21,7 +21,8 @@ ABORT_S = 30.0
 """A process whose abort takes longer exits, because only that frees its GPU. It is then restarted."""
 
 INIT_TIMEOUT, INIT_TIMEOUT_S = "TORCH_NCCL_NONBLOCKING_TIMEOUT", 300
-"""PyTorch holds a communicator's lock while it waits for initialization, so an abort may first wait this long."""
+"""The older class holds a communicator's lock while it waits for initialization, so an abort may first wait this
+long. The newer one, whose name is "nccl2", gives up its initialization after the group's timeout."""
 
 WATCHDOG_SETTINGS = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",  # the watchdog only records errors
@@ -49,10 +50,16 @@ def is_used_for(device: torch.device) -> bool:
 
 
 def create(store: dist.Store, rank: int, size: int, timeout: timedelta) -> Any:
-    """Return a backend on the current device, whose initialization has begun. Its first collective waits for that."""
+    """Return a backend on the current device, without waiting for its peers. Its first collective does that."""
+    device = torch.device(torch.accelerator.current_device_index())
     options = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
     options._timeout = timeout
     options.config.blocking = 0  # a blocking initialization cannot be aborted
+    binding: dict[str, Any] = {}
+    if hasattr(options, "lazy_init"):  # the newer class
+        # Its constructor would wait for the peers, while this thread holds the lock that the next group needs.
+        options.lazy_init = True
+        binding["device_id"] = device  # it would take GPU `rank % count`, but `rank` counts the workers
     with _constructing:
         configure_process()
         previous = {name: os.environ[name] for name in WATCHDOG_SETTINGS if name in os.environ}
@@ -60,14 +67,14 @@ def create(store: dist.Store, rank: int, size: int, timeout: timedelta) -> Any:
         if (level := dist.get_debug_level()) == dist.DebugLevel.DETAIL:  # it implies TORCH_NCCL_DESYNC_DEBUG
             dist.set_debug_level(dist.DebugLevel.INFO)
         try:
-            backend = dist.ProcessGroupNCCL(store, rank, size, options)
+            backend = dist.ProcessGroupNCCL(store, rank, size, options, **binding)
         finally:
             dist.set_debug_level(level)
             for name in WATCHDOG_SETTINGS:
                 del os.environ[name]
             os.environ.update(previous)
     # Without this, each pair that sends and receives would create another communicator.
-    backend.eager_connect_single_device(torch.device(torch.accelerator.current_device_index()))
+    backend.eager_connect_single_device(device)
     return backend
 
 

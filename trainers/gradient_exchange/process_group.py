@@ -125,10 +125,10 @@ class Group:
 
     def close(self) -> None:
         """Break all connections, which makes pending operations fail here and on the peers. Returns at once."""
-        backends = [backend for backend in {self._bulk, self._small, self._host} if backend is not None]
+        bulk, host = self._bulk, self._host
         self._closed, self._bulk, self._small, self._host = True, None, None, None
-        if backends:
-            Thread(target=self._abort, args=(backends,), name="close group", daemon=True).start()
+        if bulk is not None or host is not None:
+            Thread(target=self._abort, args=(host, bulk), name="close group", daemon=True).start()
 
     def start_sum(self, tensor: Tensor) -> Callable[[], Tensor]:
         """Start an in-place all-reduce. Returns a function that waits for it and returns the tensor."""
@@ -298,16 +298,22 @@ class Group:
         with _network_errors():
             yield host
 
-    def _abort(self, backends: list[Any]) -> None:
+    def _abort(self, host: Any, bulk: Any) -> None:
         """Runs in a thread of its own, because dropping the last reference to a blocked backend blocks."""
-        for backend in sorted(backends, key=lambda backend: backend.name() == "nccl"):  # gloo tells the peers at once
-            if backend.name() == "nccl":
-                nccl_backend.abort(backend, is_initialized=self._is_initialized)
-                continue
-            # Gloo's abort() does nothing, but a receive that times out closes every connection of its group.
-            for peer in set(range(self.size)) - {self.rank}:
-                with suppress(RuntimeError):
-                    backend.recv([torch.empty(1)], peer, UNUSED_TAG).wait(timedelta(milliseconds=1))
+        if host is not None:  # first, because gloo tells the peers at once
+            self._abort_gloo(host)
+        if bulk is None:
+            return
+        if self._is_nccl:
+            nccl_backend.abort(bulk, is_initialized=self._is_initialized)
+        else:
+            self._abort_gloo(bulk)
+
+    def _abort_gloo(self, backend: Any) -> None:
+        """Gloo's abort() does nothing, but a receive that times out closes every connection of its group."""
+        for peer in set(range(self.size)) - {self.rank}:
+            with suppress(RuntimeError):
+                backend.recv([torch.empty(1)], peer, UNUSED_TAG).wait(timedelta(milliseconds=1))
 
 
 def _make_gloo(store: Store, rank: int, size: int, address: str, timeout: timedelta) -> Any:

@@ -1,6 +1,7 @@
 """`ProcessGroupNCCL` for the stand-in: gloo moves the data, under NCCL's rules. FSDP's own groups stay plain gloo.
 
 Sources: [P] PyTorch's ProcessGroupNCCL.cpp and [U] NCCLUtils.cpp, by function. [G] NCCL user guide, "Fault Tolerance".
+[2] Its successor in c10d/nccl2. The stand-in has the rules of the class that the installed PyTorch has.
 
 Two things differ. `wait` blocks the host until the peers have launched the collective, because the stand-in computes
 values at once. And the timers that end a process run `SPEED_UP` times faster.
@@ -30,6 +31,10 @@ SPEED_UP = 500
 KILLED = 134
 """The exit status of a process that the watchdog or the monitor has ended."""
 
+IS_NCCL2 = hasattr(getattr(getattr(dist, "ProcessGroupNCCL", None), "Options", None), "lazy_init")
+VISIBLE_GPUS = 2
+"""The GPUs among which [2] chooses. The process's own has the index 0."""
+
 _monitored: list[ProcessGroupNCCL] = []
 _ids = count()
 
@@ -48,9 +53,15 @@ class ProcessGroupNCCL:
     class Options:
         def __init__(self, is_high_priority_stream: bool = False) -> None:
             self.config, self._timeout = SimpleNamespace(blocking=1), timedelta(minutes=10)
+            if IS_NCCL2:
+                self.lazy_init = False
 
-    def __init__(self, store: dist.Store, rank: int, size: int, options: Options) -> None:
-        self._store, self.rank, self._size = store, rank, size
+    def __init__(
+        self, store: dist.Store, rank: int, size: int, options: Options, device_id: torch.device | None = None
+    ) -> None:
+        assert IS_NCCL2 or device_id is None, "the older class takes no device"
+        self._store, self.rank, self._size, self._timeout_s = store, rank, size, options._timeout.total_seconds()
+        self._is_lazy = getattr(options, "lazy_init", False)
         self._blocking = int(os.environ.get("NCCL_COMM_BLOCKING", options.config.blocking))  # [NCCL's init.cc]
         # [P constructor] The variables are read here. Modes 1 and 3 end the process, and debugging turns 0 into 3.
         debugs = _read("DESYNC_DEBUG", 0) or dist.get_debug_level() == dist.DebugLevel.DETAIL
@@ -62,19 +73,32 @@ class ProcessGroupNCCL:
         self._error, self._stream, self._lock = ErrorType.SUCCESS, streams.Stream(), Lock()
         self._ready, self.aborted, self._has_begun = Event(), Event(), False
         self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._bound = 0
+        if IS_NCCL2:  # [2 setBoundDeviceId]
+            self._bound = rank % VISIBLE_GPUS if device_id is None else device_id.index
+            if not self._is_lazy:
+                self._ensure_initialized()
 
     def name(self) -> str:
-        return "nccl"
+        return "nccl2" if IS_NCCL2 else "nccl"
 
     def get_error(self) -> ErrorType:
         return self._error
 
     def eager_connect_single_device(self, device: torch.device | None) -> None:
+        if not self._is_lazy:
+            self._ensure_initialized()
+
+    def _ensure_initialized(self) -> None:
+        if self._bound:  # [2 ensureInitialized]
+            raise RuntimeError(f"ProcessGroupNCCL is bound to device {self._bound} but an operation was issued on 0")
         if not self._has_begun:
             self._has_begun = True
             Thread(target=self._serve, name="nccl", daemon=True).start()
         if self._blocking:  # [P initNCCLComm] `abort` does not know the communicator until this returns
             self._ready.wait()
+        elif IS_NCCL2 and not self._ready.wait(self._timeout_s):  # [2 waitForNcclCompletion] no abort ends this wait
+            raise dist.DistBackendError("NCCL initialization timed out")
 
     def initialize(self) -> None:
         options = dist.ProcessGroupGloo._Options()
@@ -132,7 +156,7 @@ class ProcessGroupNCCL:
     def _launch(self, run: Callable[[torch.Tensor, streams.Event], Any], tensor: torch.Tensor, *, writes: bool) -> Any:
         assert not tensor.is_cpu, "NCCL takes only device tensors"
         state.count(collectives=1)
-        self.eager_connect_single_device(None)
+        self._ensure_initialized()
         with self._lock:  # [U getNcclComm] holds the lock while it waits for the initialization
             if self.aborted.is_set():
                 raise dist.DistBackendError("NCCL communicator was aborted")
