@@ -6,6 +6,8 @@ import pytest
 
 from ripieno.orchestrator.runtime.user_code.import_path import is_user_path
 from ripieno.orchestrator.runtime.user_code.preloadable_libraries import list_preloadable
+from ripieno.orchestrator.runtime.workers.ray_prestart import select_fork_server
+from ripieno.orchestrator.spec import Spec
 
 IMPORT = "from transformers import AutoModel\n"
 TASK = "class Task:\n    def model(self):\n        {}\n"
@@ -87,3 +89,19 @@ def test_nothing_is_preloaded_if_the_code_may_configure_a_library(list_for, file
 @pytest.mark.parametrize("file", ["datasets.py", "regex.py", "transformers/__init__.py"])
 def test_nothing_is_preloaded_if_a_library_could_import_a_module_of_the_project(list_for, file):
     assert not list_for({"task.py": IMPORT, file: ""})
+
+
+@pytest.mark.slow
+@pytest.mark.standin
+def test_a_preloaded_library_that_uses_the_gpu_does_not_break_the_workers(tmp_path):
+    (tmp_path / "eager.py").write_text("import torch\nif torch.accelerator.is_available(): torch.ones(1).to('standin')")
+    sys.path.append(str(tmp_path))
+    given = {"task": "some:Task", "train": {"workers": 1}}
+    server = select_fork_server(None, Spec.model_validate(given), "0", ["eager"])
+    program = "import sys, torch; assert 'eager' in sys.modules; assert not torch.standin._is_in_bad_fork()"
+    with server.fork("builtins:exec", program, path=sys.path) as child:
+        child.wait()
+
+    assert select_fork_server(server, Spec.model_validate(given), "0") == server
+    with_gpus = Spec.model_validate({**given, "resources": {"per_worker": {"gpu": 1}}})
+    assert select_fork_server(server, with_gpus, "0") != server

@@ -17,6 +17,7 @@ import structlog
 
 from ripieno._shared.machine_size import measure_machine
 from ripieno.cluster.forkserver import ForkServer, ForkServerUnavailable
+from ripieno.cluster.gpu_visibility import NO_GPUS
 from ripieno.cluster.runtime_environment import ENVIRONMENT_ENV
 from ripieno.orchestrator.runtime.user_code.preloadable_libraries import list_preloadable
 from ripieno.orchestrator.runtime.workers.controller_fork_server import get_controller_fork_server
@@ -197,8 +198,14 @@ def select_fork_server(
     else:
         modules = (*WORKER_MODULES, *(TRAINER_MODULES[spec.trainer.name] if spec.trainer else ()), *libraries)
     environment = build_worker_environment(spec, hashed_by)
-    reusable = existing is not None and existing.environment == environment and set(modules) <= set(existing.modules)
-    return existing if existing is not None and reusable else ForkServer.new(modules, environment)
+    # A task's library may initialize CUDA when it is imported, after which CUDA fails in every fork. Even a worker
+    # without a GPU would notice, because torch's optimizers ask for the current stream whenever they see a GPU.
+    without_gpus = {**environment, **NO_GPUS}
+    suitable = [environment] if spec.resources.per_worker.gpu else [environment, without_gpus]
+    if existing is not None and existing.environment in suitable and set(modules) <= set(existing.modules):
+        return existing
+    has_task_libraries = bool(set(libraries) - {CHECK_MODULE})
+    return ForkServer.new(modules, without_gpus if has_task_libraries else environment)
 
 
 def build_worker_environment(spec: Spec, hashed_by: str) -> Mapping[str, str]:
