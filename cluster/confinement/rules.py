@@ -16,7 +16,7 @@ from pathlib import Path
 from tempfile import gettempdir
 
 import ripieno
-from ripieno.cluster.confinement.landlock import PLAIN_FILES, READ, READ_DIR, REWRITE, WRITE
+from ripieno.cluster.confinement.landlock import PLAIN_FILES, READ, READ_DIR, RESOLVE_UNIX, REWRITE, WRITE
 from ripieno.cluster.confinement.variables import list_credential_files, list_program_paths
 from ripieno.cluster.pickled_messages import accept_other_releases
 
@@ -28,6 +28,9 @@ DEVICES = (
 )
 SYSTEM_SOCKETS = ("/run/nscd", "/var/lib/sss/pipes", "/run/systemd/resolve", "/run/nvidia-persistenced")
 """The folders of the services that look up users and hosts, and keep GPUs ready."""
+
+MPS_FOLDER = "/tmp/nvidia-mps"
+"""The default folder of the pipes of NVIDIA's Multi-Process Service, through which processes share a GPU."""
 
 
 @accept_other_releases
@@ -67,6 +70,7 @@ class Confinement:
         roots: list[tuple[Iterable[Path | str], int]] = [
             (["/", *_list_python_paths(), *list_program_paths(os.environ), *self.read, *self.shared_read], READ),
             (["/proc"], REWRITE),  # CUDA names its threads there
+            (_list_mps_folders(), REWRITE | RESOLVE_UNIX),  # to use the pipes, but not to replace them
             (self.plain, PLAIN_FILES),
             ([*devices, *SYSTEM_SOCKETS, *shared_memory, *own, *self.write, *self.shared_write], WRITE),
         ]
@@ -89,6 +93,11 @@ def list_private_folders() -> list[str]:
     with suppress(KeyError):  # a container may run under any number
         homes.append(pwd.getpwuid(os.getuid()).pw_dir)
     return [*homes, gettempdir(), os.environ.get("RAY_TMPDIR", ""), *PRIVATE_FOLDERS]
+
+
+def _list_mps_folders() -> list[Path]:
+    folder = Path(os.environ.get("CUDA_MPS_PIPE_DIRECTORY") or MPS_FOLDER)
+    return [] if folder.is_symlink() else [folder]  # any account can make a link in /tmp
 
 
 def _list_python_paths() -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import subprocess
 import sys
 import time
 from base64 import urlsafe_b64encode
@@ -18,6 +19,7 @@ from ripieno._shared.state_home import find_state_home
 from ripieno.cluster.confinement.landlock import READ, make_ruleset
 from ripieno.cluster.confinement.rules import Confinement, is_granted
 from ripieno.cluster.confinement.variables import select_variables
+from ripieno.cluster.gpu_visibility import CUDA_VARIABLE
 from ripieno.cluster.runtime_environment import CONFINED_VARIABLE
 from ripieno.cluster.shared_memory_cleanup import lock_folder, reap_folder
 
@@ -26,6 +28,9 @@ PREFIX = "rip-"
 
 NEW_S = 60.0
 """Age below which another run's folder may not be locked yet."""
+
+NVIDIA_MODULE, UNIFIED_MEMORY_DEVICE = Path("/proc/driver/nvidia"), Path("/dev/nvidia-uvm")
+INITIALIZE_CUDA, INITIALIZE_CUDA_S = "import ctypes; ctypes.CDLL('libcuda.so.1').cuInit(0)", 60.0
 
 
 def make_id(key: str = "") -> str:
@@ -53,13 +58,19 @@ class Sandbox:
 
     def build_environment(self) -> dict[str, str]:
         """Return this process's variables as the run gets them."""
-        return select_variables(os.environ, self.confinement.variables) | {
-            "HOME": str(self.home),
-            "TMPDIR": str(self.temporary),
-            "RAY_TMPDIR": str(self.sockets),
-            "PYTHONPATH": os.pathsep.join(self.python_path),
-            CONFINED_VARIABLE: str(self.temporary),
-        }
+        # These libraries expand "~" when they are imported, which the clean fork server did under its own HOME.
+        defaults = {"TRITON_HOME": str(self.home), "MLFLOW_ENV_ROOT": str(self.home / ".mlflow" / "envs")}
+        return (
+            defaults
+            | select_variables(os.environ, self.confinement.variables)
+            | {
+                "HOME": str(self.home),
+                "TMPDIR": str(self.temporary),
+                "RAY_TMPDIR": str(self.sockets),
+                "PYTHONPATH": os.pathsep.join(self.python_path),
+                CONFINED_VARIABLE: str(self.temporary),
+            }
+        )
 
 
 @contextmanager
@@ -75,10 +86,24 @@ def open_sandbox(confinement: Confinement) -> Iterator[Sandbox]:
     with ExitStack() as stack:
         for folder in {sockets, temporary}:
             stack.enter_context(_hold_folder(folder))
+        _create_gpu_devices()
         grants = confinement.list_grants([sockets, temporary, home])
         ruleset = stack.enter_context(make_ruleset(grants))
         python_path = [folder for folder in sys.path if folder and is_granted(Path(folder), grants, READ)]
         yield Sandbox(confinement, sockets, temporary, home, ruleset, python_path)
+
+
+def _create_gpu_devices() -> None:
+    """Have CUDA create its device files, as it does at its first use after a boot.
+
+    A rule needs a file that exists, and a confined process cannot run the driver's setuid helper, which makes them.
+    """
+    if not NVIDIA_MODULE.exists() or UNIFIED_MEMORY_DEVICE.exists():
+        return
+    variables = {name: value for name, value in os.environ.items() if name != CUDA_VARIABLE}
+    with suppress(subprocess.TimeoutExpired):  # the run then reports what is wrong with its GPU
+        command = [sys.executable, "-I", "-c", INITIALIZE_CUDA]  # in a process that forks nothing afterwards
+        subprocess.run(command, env=variables, capture_output=True, timeout=INITIALIZE_CUDA_S, check=False)
 
 
 def _make_home(home: Path) -> Path:

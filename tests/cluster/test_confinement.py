@@ -4,10 +4,13 @@ import os
 import subprocess
 import sys
 from functools import partial
+from importlib.util import find_spec
 
 import msgspec
 import pytest
 
+from ripieno.cluster.confinement import rules
+from ripieno.cluster.confinement import sandbox as sandboxes
 from ripieno.cluster.confinement.landlock import restrict_self
 from ripieno.cluster.confinement.rules import Confinement
 from ripieno.cluster.confinement.sandbox import make_id, open_sandbox
@@ -84,6 +87,49 @@ def test_only_known_and_listed_variables_are_passed():
     withheld |= {"PIP_INDEX_URL": "https://me:password@index", "RAY_AUTH_TOKEN": "x", "RIPIENO_ACCESS": "/file"}
     assert select_variables(passed | withheld, ["AWS_*"]) == passed
     assert not {"RAY_AUTH_TOKEN", "RIPIENO_ACCESS"} & select_variables(withheld, ["*"]).keys()
+
+
+def test_the_settings_of_gpus_and_their_networks_are_passed_but_not_their_caches():
+    names = "NCCL_P2P_DIRECT_DISABLE NCCL_IB_DATA_DIRECT OFI_NCCL_PROTOCOL RDMAV_FORK_SAFE TRITON_PRINT_AUTOTUNING"
+    passed = dict.fromkeys([*names.split(), "CUDA_CACHE_DISABLE", "TORCHINDUCTOR_FX_GRAPH_CACHE"], "1")
+    passed |= {"FI_MR_CACHE_MONITOR": "userfaultfd", "CUDA_MPS_PIPE_DIRECTORY": "/run/mps"}
+    folders = "TRITON_CACHE_DIR TRITON_HOME CUDA_CACHE_PATH HF_HUB_CACHE PYTHONPYCACHEPREFIX TORCH_EXTENSIONS_DIR"
+    assert select_variables(passed | dict.fromkeys(folders.split(), "/cache")) == passed
+
+
+def test_the_pipes_of_mps_can_be_used_but_not_replaced(allows, tmp_path, monkeypatch):
+    monkeypatch.setenv("CUDA_MPS_PIPE_DIRECTORY", str(tmp_path / "data"))
+    commands = ["echo >>$CUDA_MPS_PIPE_DIRECTORY/file", "rm data/file", "echo >data/new"]
+    assert allows(commands) == commands[:1]
+    (tmp_path / "link").symlink_to("data")
+    monkeypatch.setenv("CUDA_MPS_PIPE_DIRECTORY", str(tmp_path / "link"))
+    assert not allows(commands)
+
+
+def test_a_device_that_cuda_creates_at_its_first_use_is_granted(allows, tmp_path, monkeypatch):
+    (device := tmp_path / "devices/uvm").parent.mkdir()
+    monkeypatch.setattr(rules, "SYSTEM_SOCKETS", [str(device)])  # granted like a device, but outside /dev
+    monkeypatch.setattr(sandboxes, "NVIDIA_MODULE", tmp_path)
+    monkeypatch.setattr(sandboxes, "UNIFIED_MEMORY_DEVICE", device)
+    monkeypatch.setattr(sandboxes, "INITIALIZE_CUDA", f"open('{device}', 'x')")
+    assert allows(["echo >>devices/uvm"])
+
+
+@pytest.mark.slow
+def test_a_copy_of_a_clean_fork_server_has_tritons_cache_in_the_users_home(tmp_path, monkeypatch):
+    if not find_spec("triton"):
+        pytest.skip("this build of torch has no Triton")
+    monkeypatch.setenv(CLUSTER_VARIABLE, "127.0.0.1:1")
+    clean = ForkServer.new(["triton"])
+    run = ConfinedRun(Confinement(make_id(), f"{tmp_path}/homes/bob"), RunEnvironment(), clean)
+    program = "from triton.runtime.cache import FileCacheManager; FileCacheManager('key').put('code', 'kernel')"
+    own = ForkServer.new(clean.modules)
+    with (
+        prepare_confined_member(run, own, sys.path, {}) as place,
+        own.fork("builtins:exec", program, **place._asdict()) as child,
+    ):
+        child.wait()
+    assert [*(tmp_path / "homes/bob").rglob("kernel")]
 
 
 def test_every_layer_that_the_kernel_has_holds():
