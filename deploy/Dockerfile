@@ -1,7 +1,7 @@
 # One image for the controller, Ray nodes and the MLflow server. Build from the repository's root (Docker 23 or later):
 #
 #   docker build -f deploy/Dockerfile -t ripieno:0.7.0 .
-#   docker build -f deploy/Dockerfile -t ripieno:0.7.0 --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu130 .
+#   docker build -f deploy/Dockerfile -t ripieno:0.7.0 --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu132 .
 #   docker run --rm --init --shm-size=2g ripieno:0.7.0 run examples/fashion_mnist/train.yaml
 FROM python:3.14.8-slim-bookworm
 
@@ -13,7 +13,7 @@ RUN apt-get update \
     && useradd --create-home --uid 1000 ripieno \
     && install --directory --owner=ripieno --group=ripieno /state
 
-# Package index for torch; see pytorch.org for CUDA builds. With the CPU index, 2.13.0+cpu is preferred over 2.13.0.
+# Package index for torch; see pytorch.org for CUDA builds. With the CPU index, 2.16.0+cpu is preferred over 2.16.0.
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 
 # On GPUs, Triton compiles its kernel launchers at run time, for torch.compile and bitsandbytes. NCCL loads

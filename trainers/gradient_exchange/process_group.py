@@ -151,7 +151,7 @@ class Group:
         if self._is_one_hop:
             return self._gather(values).amax(0)
         options = dist.AllreduceOptions()
-        options.reduceOp = dist.ReduceOp.MAX  # type: ignore[assignment]  # torch converts it
+        options.reduceOp = dist.ReduceOp.MAX
         with self._open() as (_, small):
             small.allreduce([values], options).wait()
         return values
