@@ -45,7 +45,7 @@ class ScriptGroup(dist.ProcessGroup):
     def __init__(
         self, member: Rank, tensors: TensorCollectives, name: str = DEFAULT_NAME, timeout_s: float | None = None
     ) -> None:
-        super().__init__(member.state.rank, member.state.world_size)  # type: ignore[call-arg]
+        super().__init__(member.state.rank, member.state.world_size)
         self.member = member
         self.timeout_s = timeout_s
         self._tensors = tensors
@@ -114,8 +114,9 @@ class ScriptGroup(dist.ProcessGroup):
     def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> Any:
         return self.all_gather_single_coalesced([output], [tensor], opts)
 
-    def gather_single(self, output: Tensor, tensor: Tensor, opts: Any) -> Any:
-        return self.all_gather_single_coalesced([output] if opts.rootRank == self.rank() else [], [tensor], opts)
+    def gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> Any:
+        is_root = self.rank() == (opts.rootRank if opts else 0)
+        return self.all_gather_single_coalesced([output] if is_root else [], [tensor], opts)
 
     @_collective
     def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> Sequence[Tensor]:
