@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, UntypedStorage
 
-from tests.support.standin.device_state import get_device, state
+from tests.support.standin.device_state import NAME, get_device, state
 from tests.support.standin.streams import RACES, Accesses, Stream
 
 _CPU_KEYS = torch.DispatchKeySet(torch.DispatchKey.CPU)
@@ -106,3 +106,8 @@ def patch_storage_methods() -> None:
     patch("size", lambda allocation: allocation.size_bytes)
     patch("clone", lambda allocation: wrap_storage(allocation.host.clone()))  # for copy.deepcopy
     patch("cpu", lambda allocation: allocation.host.clone())  # for torch.save
+
+    def restore(storage: UntypedStorage, location: str) -> UntypedStorage | None:
+        return wrap_storage(storage) if location.startswith(NAME) else None
+
+    torch.serialization.register_package(1, lambda storage: None, restore)  # for torch.load
