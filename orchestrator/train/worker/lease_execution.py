@@ -119,7 +119,7 @@ class LeaseLoop:
         return True
 
     def _read_late(self, plan: LeaseSteps, *, is_last: bool) -> None:
-        if self.operations.read_late is None or not self._unread:
+        if self.operations.read_late is None or not plan.report.steps:
             return
         self._problems[FAILED_STEP] = float(plan.state.step)  # until all steps are known to be valid
         for metrics in self.operations.read_late(is_last):
