@@ -47,7 +47,10 @@ from ripieno.orchestrator.text_formatting import format_count
 from ripieno.orchestrator.tracking.params_and_tags import METHOD_TAG
 from ripieno.orchestrator.train.backup_workers.deadline_and_min_results import Deadline, MinimumResults
 from ripieno.orchestrator.train.backup_workers.fixed_backup_workers import First, Static
+from ripieno.trainers.aggregation.fedavg import FedAvg, FedProx
 from ripieno.trainers.aggregation.fedlaw_paper import FedLawPaper
+from ripieno.trainers.aggregation.fednova import FedNova
+from ripieno.trainers.aggregation.learned_step import LearnedStep
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.training.training_loop_options import LoopOptions, encode_options
 
@@ -77,6 +80,9 @@ def build_settings(spec: Spec) -> FederationSettings:
     federate = _get_section(spec)
     aggregation, local, schedule = federate.aggregation, federate.local, federate.local.learning_rate_schedule
     malicious, attack = find_malicious(spec), spec.inject.malicious and spec.inject.malicious.attack
+    on_device = spec.builds_on_workers and _may_combine_on_device(federate)
+    keeps_updates = on_device and federate.max_worker_count == 1 and _sends_plain_updates(federate) and not malicious
+    has_few_inputs = keeps_updates or (_needs_only_mean(federate) and not malicious)
     return FederationSettings(
         seed=spec.seed,
         rounds=Rounds(
@@ -114,10 +120,13 @@ def build_settings(spec: Spec) -> FederationSettings:
         unbiased=_needs_correction(federate),
         group_size=federate.group_size,
         summed=federate.group_size > 1 and aggregation.rule.of_mean and federate.privacy is None,
-        remote_groups=federate.max_worker_count if _needs_only_mean(federate) and not malicious else 0,
+        mean_groups=federate.max_worker_count if _needs_only_mean(federate) and not malicious else 0,
         waits_for_retries=federate.wait_for_retries,
         on_workers=spec.passes_on_workers,
         combines_on_workers=spec.passes_on_workers and aggregation.rule.uses_proxy,
+        averages_on_device=spec.builds_on_workers,
+        combines_on_device=on_device and (has_few_inputs or aggregation.rule.uses_proxy),
+        keeps_updates=keeps_updates,
         client_evaluation=_build_client_evaluation(federate),
         bundles=_may_bundle(federate),
         own_training=bool(federate.own_training),
@@ -153,8 +162,19 @@ def _build_client_evaluation(federate: Federate) -> ClientEvaluationSettings | N
 
 def _needs_only_mean(federate: Federate) -> bool:
     """Return whether simulated clients may be averaged on their workers, because nothing needs a single update."""
+    return federate.aggregation.rule.of_mean and _sends_plain_updates(federate)
+
+
+def _sends_plain_updates(federate: Federate) -> bool:
+    """Return whether each round counts all its clients, whose updates follow from the global weights alone."""
     per_client = federate.keeps_client_values or federate.privacy or federate.local.privacy or federate.has_real_sites
-    return federate.aggregation.rule.of_mean and federate.waits_for_all and not (per_client or federate.own_training)
+    return federate.waits_for_all and not (per_client or federate.own_training)
+
+
+def _may_combine_on_device(federate: Federate) -> bool:
+    """Return whether the rule can compute on a GPU. The other rules, and those of users, expect tensors on the host."""
+    is_plain = federate.group_size == 1 and not (federate.privacy or federate.compression)
+    return is_plain and federate.aggregation.rule in (FedAvg, FedProx, FedNova, LearnedStep)
 
 
 def _may_bundle(federate: Federate) -> bool:

@@ -281,3 +281,31 @@ def test_step_statistics_need_no_sync_and_lag_by_one_step():
         assert {name: metrics[name] for name in expected} == pytest.approx(
             expected | {name: before[name] for name in late}
         )
+
+
+def measure_periods(folder, verb, section, period):
+    """Run a verb on one worker, and return the mean usage of a span of `period` steps, once the first has passed."""
+    (usage := folder / "usage").mkdir()
+    os.environ[USAGE] = str(usage)
+    spec = {
+        "task": "tests.support.device_usage_task:Layers",
+        verb: {"workers": 1, **section},
+        "resources": {"per_worker": {"gpu": 1}},
+        "tracking": {"enabled": False},
+        "state": str(folder / "runs"),
+    }
+    open_pool = partial(open_remote_pool, launcher=LocalProcesses(ForkServer.get_inherited()))
+    outcome = start(Spec.model_validate(spec), open_pool=open_pool)
+    assert outcome.outcome == "done", outcome.reason
+    steps = read_steps(usage)
+    periods = len(steps) // period - 1
+    assert periods >= 2
+    names = "to_device_bytes", "to_host_bytes", "syncs"
+    return standin.Usage(*(sum(vars(step)[name] for step in steps[-periods * period :]) / periods for name in names))
+
+
+@pytest.mark.parametrize("rule", [{}, {"aggregation": "fedavg"}], ids=["default", "fedavg"])
+def test_a_round_of_twenty_clients_moves_a_quarter_of_a_model_for_each(tmp_path, rule):
+    section = {"clients": 40, "clients_per_round": 20, "rounds": 4, "model": WIDE, "local": {"steps": 1}, **rule}
+    used = measure_periods(tmp_path, "federate", section, period=20)
+    assert used.to_device_bytes + used.to_host_bytes <= 0.25 * 20 * WIDE_BYTES

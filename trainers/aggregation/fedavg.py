@@ -42,6 +42,7 @@ class FedProx(FedAvg, frozen=True):
 def average_cohort(cohort: Cohort) -> Tensors:
     """Return the weighted mean, which learned rules use as their starting point and fallback."""
     from ripieno.trainers.aggregation.model_averaging import average_models
+    from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
-    updates = cohort.updates
-    return average_models([update.weights for update in updates], [update.weight for update in updates])
+    models = [update.weights for update in cohort.updates]
+    return average_models(models, [update.weight for update in cohort.updates], cohort.weights[PARAMETERS].device)

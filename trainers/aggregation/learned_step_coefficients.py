@@ -73,13 +73,13 @@ class StepCombination:
 
     def backpropagate(self, scalars: Tensor, gradient: Tensor) -> Tensor:
         shares = self.compute_shares(scalars)
-        projections = torch.stack([gradient.dot(update) for update in self._iter_updates()]).double()
+        projections = torch.stack([gradient.dot(update) for update in self._iter_updates()]).cpu().double()
         result = torch.zeros_like(scalars)
         result[:-2] = SHARPNESS * shares * (projections - shares.dot(projections)) + 2 * PULL * scalars[:-2]
         if self.momentum is not None:
-            result[-2] = gradient.dot(self.momentum) + 2 * PULL * (scalars[-2] - self.prior_beta)
+            result[-2] = gradient.dot(self.momentum).cpu() + 2 * PULL * (scalars[-2] - self.prior_beta)
         if self.training is not None:
-            result[-1] = gradient.dot(self.training) + TAU_PRICE
+            result[-1] = gradient.dot(self.training).cpu() + TAU_PRICE
         return result
 
     def project(self, scalars: Tensor) -> Tensor:
@@ -105,7 +105,8 @@ class StepCombination:
         base = widen(self._base)
         buffer = torch.empty_like(base)
         for update in self.cohort.updates:
-            yield torch.sub(update.weights[PARAMETERS], base, out=buffer)
+            # An update for which a GPU has no room waits on the host.
+            yield torch.sub(update.weights[PARAMETERS].to(base.device), base, out=buffer)
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,6 +32,7 @@ from ripieno.trainers.aggregation.learned_step_coefficients import RelativeLoss,
 from ripieno.trainers.aggregation.learned_step_state import History, choose_max_beta
 from ripieno.trainers.optimizing.merge_coefficient_learning import CoefficientSettings, iter_coefficients
 from ripieno.trainers.tensors.deterministic_sums import squared_norm
+from ripieno.trainers.tensors.kept_values import copy_joined
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.federated_server_data import FOLDS, Proxy, is_weighted
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
@@ -54,13 +55,16 @@ def take_learned_step(rule: LearnedStep, cohort: Cohort, proxy: Proxy) -> Aggreg
         return _keep_fedavg(cohort, fedavg, proxy_too_small=1.0)
     if not rule.steps or (is_weighted(proxy) and proxy.drawn.missing):
         return _keep_fedavg(cohort, fedavg)
+    buffers: Tensors = {name: tensor for name, tensor in fedavg.items() if name != PARAMETERS}
+    if not fedavg[PARAMETERS].is_cpu:  # each pass loads them
+        buffers = copy_joined(buffers, fedavg[PARAMETERS].device)
+        fedavg = {**fedavg, **buffers}
     training, judging = replace(proxy, uses_batch_statistics=True).halve()
     before = judging.compute_loss(fedavg)
     if not isfinite(before):
         return _keep_fedavg(cohort, fedavg, proxy_not_finite=1.0)
 
     history = History.load(cohort.state, before)
-    buffers = {name: tensor for name, tensor in fedavg.items() if name != PARAMETERS}
     judge = RelativeLoss(ProxyObjective(judging, buffers), len(judging.drawn.indices), history.loss_floor)
     prior_beta, max_beta = history.choose_prior_beta(judge.samples), choose_max_beta(judge.samples)
     step = StepCombination(cohort, cohort.state.get(MOMENTUM), prior_beta, max_beta)

@@ -14,9 +14,16 @@ from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.weights.flat_parameter_layout import BUFFER, PARAMETERS
 
 
-def average_models(values: Sequence[Tensors], samples: Sequence[float]) -> dict[str, Tensor]:
-    """Return the sample-weighted mean of parameters and buffers. A single model is returned bit for bit."""
-    return add_mean_buffers(weighted_mean([value[PARAMETERS] for value in values], samples), values, samples)
+def average_models(
+    values: Sequence[Tensors], samples: Sequence[float], device: torch.device | None = None
+) -> dict[str, Tensor]:
+    """Return the sample-weighted mean of parameters and buffers. A single model is returned bit for bit.
+
+    The parameters are summed on `device`, wherever each of them is; by default beside the first.
+    """
+    flats = [value[PARAMETERS] for value in values]
+    into = None if device in (None, flats[0].device) else torch.empty_like(flats[0], device=device)
+    return add_mean_buffers(weighted_mean(flats, samples, into), values, samples)
 
 
 def add_mean_buffers(parameters: Tensor, values: Sequence[Tensors], samples: Sequence[float]) -> dict[str, Tensor]:

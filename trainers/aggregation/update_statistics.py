@@ -47,27 +47,33 @@ def measure_updates(moved: Sequence[tuple[Tensor, Tensor]], norms2: Sequence[flo
     """
     if not moved:
         return UpdateStatistics(nan, 0.0, 0.0)
-    norms2 = norms2 or [squared_distance(*pair) for pair in moved]
+    norms2 = norms2 or [squared_distance(after.to(before.device), before) for after, before in moved]
     if len(moved) == 1:
         return UpdateStatistics(nan, norms2[0], norms2[0])
     lengths2 = torch.tensor(norms2, dtype=torch.float64)
     inverse = torch.where((lengths2 > 0) & lengths2.isfinite(), lengths2.rsqrt(), 0.0)
     dtype = moved[0][0].dtype
-    sums = torch.stack([torch.full_like(inverse, 1 / len(moved)), inverse]).to(dtype)
-    mean_norm2 = unit_norm2 = 0.0
+    sums = torch.stack([torch.full_like(inverse, 1 / len(moved)), inverse]).to(moved[0][1].device, dtype)
+    squares = []
     for updates in iter_update_chunks(moved, dtype):
         mean, units = sums @ updates
-        mean_norm2 += float(mean.dot(mean))
-        unit_norm2 += float(units.dot(units))
+        squares += [mean.dot(mean), units.dot(units)]
+    mean_norm2 = unit_norm2 = 0.0
+    for of_mean, of_units in torch.stack(squares).view(-1, 2).tolist() if squares else ():
+        mean_norm2 += of_mean
+        unit_norm2 += of_units
     count = int(inverse.count_nonzero())
     coherence = (unit_norm2 - count) / (count * (count - 1)) if count > 1 else nan
     return UpdateStatistics(coherence, float(lengths2.sum()), mean_norm2)
 
 
 def iter_update_chunks(moved: Sequence[tuple[Tensor, Tensor]], dtype: torch.dtype = torch.float64) -> Iterator[Tensor]:
-    """Yield the updates in cache-sized [m, n] chunks, which share one buffer."""
-    size, span = len(moved[0][0]), max(CHUNK // len(moved), MIN_CHUNK)
-    buffer = torch.empty(len(moved), min(span, size), dtype=dtype)
+    """Yield the updates in cache-sized [m, n] chunks, which share one buffer beside the wᵢ."""
+    base = moved[0][1]
+    size = len(base)
+    # On a GPU, the buffer is as large as a model, since each chunk costs kernel launches.
+    span = max((CHUNK if base.is_cpu else size) // len(moved), MIN_CHUNK)
+    buffer = base.new_empty(len(moved), min(span, size), dtype=dtype)
     for start in range(0, size, span):
         updates = buffer[:, : min(span, size - start)]
         for update, (after, before) in zip(updates, moved, strict=True):

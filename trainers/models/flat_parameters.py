@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor, nn, optim
@@ -18,6 +18,7 @@ from ripieno.trainers.models.frozen_parameters import FrozenParameters, copy_val
 from ripieno.trainers.models.trainable_parameters import TrainedParameters
 from ripieno.trainers.optimizing.optimizer_construction import make_optimizer, resolve_group_options
 from ripieno.trainers.tensors.device_transfer import Scalar, copy_to_device, copy_to_host, pin_for, read_scalars
+from ripieno.trainers.tensors.kept_values import copy_joined, download_joined
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, same_bits
 from ripieno.trainers.weights.flat_parameter_layout import (
     BUFFER,
@@ -40,6 +41,9 @@ BUFFER_HINT = (
 CLONE = "Clone the parameter before storing it in the buffer"
 INIT_HINT = "Register the tensor in __init__ with its final shape and dtype, so that a new model can load it"
 UNTIE_HINT = "The two buffers were tied when the model was built: untie them, or modify the buffer in place"
+
+_Copies: TypeAlias = dict[torch.dtype, tuple[list[Tensor], list[Tensor]]]
+"""Targets and their sources, by dtype, since one kernel copies the tensors of one dtype."""
 
 
 class FlatModel:
@@ -104,7 +108,9 @@ class FlatModel:
             settings, self._trained, resolve_group_options(settings, [piece.name for piece in self.layout.pieces])
         )
 
-    def load(self, weights: Tensors, *, share: bool = False, sums: Tensor | None = None) -> None:
+    def load(
+        self, weights: Tensors, *, share: bool = False, sums: Tensor | None = None, is_watched: bool = True
+    ) -> None:
         """Switch to train mode, copy the weights in, and clear leftover gradients.
 
         `train()` is called before the copy, so that a module that merges weights in `eval()` has unmerged them by then.
@@ -115,6 +121,7 @@ class FlatModel:
             share: Make the parameters views of `weights`, which are on the device, until `unshare` or the next `load`.
                 Pass a new mapping after each update of its tensors.
             sums: With `share`, the result of `WeightChecksums.sum_parameters`, which saves a pass.
+            is_watched: False if no `find_modified` follows, which on a GPU saves a kernel for each parameter.
         Raises:
             WeightsMismatch: The weights do not fit the model.
         """
@@ -128,7 +135,7 @@ class FlatModel:
                 parameter.grad = None
             if slot.table.get(slot.key) is not parameter:
                 slot.put(parameter)
-        self._storage.load(weights[PARAMETERS], weights if share else None, sums)
+        self._storage.load(weights[PARAMETERS], weights if share else None, sums, is_watched=is_watched)
         self._others = select_frozen_overrides(weights)
         if self._frozen.parameters:
             overrides = ((key.removeprefix(f"{FROZEN}."), value) for key, value in self._others.items())
@@ -173,19 +180,19 @@ class FlatModel:
 
     def load_buffers(self, weights: Tensors) -> None:
         """Copy in only the buffers. Raises WeightsMismatch."""
-        targets: list[Tensor] = []
-        sources: list[Tensor] = []
+        copies: _Copies = {}
         for slot, name in self._buffers:
             own = self._own[name]
             value = weights[BUFFER + name]
             if slot.key != EXTRA and own.shape == value.shape and own.dtype is value.dtype:
                 slot.table[slot.key] = own  # a reassigned buffer may be a view of another tensor
+                targets, sources = copies.setdefault(own.dtype, ([], []))
                 targets.append(own)
                 sources.append(value if own.is_cpu else pin_for(value, own.device))
             else:
-                _flush_copies(targets, sources)  # the module's own loading code may read its earlier buffers
+                _flush_copies(copies)  # the module's own loading code may read its earlier buffers
                 self._replace_buffer(slot, name, value)
-        _flush_copies(targets, sources)
+        _flush_copies(copies)
 
     def store_buffers(self, weights: Tensors) -> Tensors:
         """Overwrite the buffers of the loaded `weights`. If a pass has replaced or resized one, return copies instead.
@@ -193,7 +200,7 @@ class FlatModel:
         Raises:
             ModelChanged: See `buffers`.
         """
-        copies: dict[torch.dtype, tuple[list[Tensor], list[Tensor]]] = {}  # one kernel copies tensors of one dtype
+        copies: _Copies = {}
         for slot, name in self._buffers:
             own = self._own[name]
             stored = weights[BUFFER + name]
@@ -203,8 +210,7 @@ class FlatModel:
                 targets, sources = copies.setdefault(own.dtype, ([], []))
                 targets.append(stored)
                 sources.append(own)
-        for targets, sources in copies.values():
-            _flush_copies(targets, sources)
+        _flush_copies(copies)
         return {}
 
     def weights(self, *, on_device: bool = False) -> Tensors:
@@ -219,8 +225,14 @@ class FlatModel:
         self.require_unmodified(read_scalars({FROZEN: self._frozen.find_modified()}))
         rows = self._storage.flatten()
         flat = torch.cat(rows) if rows else torch.empty(0, dtype=self.layout.dtype)
-        value = {PARAMETERS: flat, **{name: buffer.clone() for name, buffer in self.buffers()}}
-        return {**(value if on_device else copy_to_host(value)), **self.layout.frozen_hash, **self._others}
+        buffers = dict(self.buffers())
+        if self._device.type == "cpu":
+            value = {PARAMETERS: flat, **{name: buffer.clone() for name, buffer in buffers.items()}}
+        elif on_device:
+            value = {PARAMETERS: flat, **copy_joined(buffers, self._device)}
+        else:
+            value = download_joined({PARAMETERS: flat, **buffers})
+        return {**value, **self.layout.frozen_hash, **self._others}
 
     def store(self, weights: Tensors) -> None:
         """Copy the current parameters and buffers into the loaded `weights`, and clear the gradients.
@@ -448,13 +460,12 @@ def _get_parameter(slot: TensorSlot) -> nn.Parameter:
     return found
 
 
-def _flush_copies(targets: list[Tensor], sources: list[Tensor]) -> None:
-    """Copy each source into its target, and empty both lists."""
-    if targets:
+def _flush_copies(copies: _Copies) -> None:
+    """Copy each source into its target, and empty `copies`."""
+    for targets, sources in copies.values():
         with torch.no_grad():
             torch._foreach_copy_(targets, sources, non_blocking=all(not target.is_cpu for target in targets))
-    targets.clear()
-    sources.clear()
+    copies.clear()
 
 
 def _get_buffer(slot: TensorSlot) -> Tensor:

@@ -37,13 +37,16 @@ class TrainedParameters:
         self._sums: Tensor | None = None  # checksums of the loaded values, unless they can be compared directly
         self._set_storages([parameter.detach() for parameter in parameters])
 
-    def load(self, flat: Tensor, version: object = None, sums: Tensor | None = None) -> None:
+    def load(
+        self, flat: Tensor, version: object = None, sums: Tensor | None = None, *, is_watched: bool = True
+    ) -> None:
         """Give the parameters the values of `flat` [P].
 
         Args:
             version: If given, `flat` is on the device, and the parameters become views of it where possible. Pass
                 another object whenever `flat` was updated.
             sums: With `version`, the `sum_bits` of the parameters in `flat`, if they are known.
+            is_watched: False saves the checksums, without which `find_modified` has to compare on the host.
         """
         if version is None:
             self.unshare()
@@ -56,7 +59,7 @@ class TrainedParameters:
         if into:
             torch._foreach_copy_(into, sources, non_blocking=self._device.type != "cpu")
         if version is None or version is not self._version:  # else a modification of `flat` would become the reference
-            if self._device.type == "cpu" and not self._views:
+            if not self._views and (self._device.type == "cpu" or not is_watched):
                 self._sums = None
             else:
                 self._sums = self._sum_bits() if sums is None else sums
@@ -100,7 +103,8 @@ class TrainedParameters:
         """Return the index of the first parameter that was modified since `load(flat)`, or -1."""
         if self._sums is not None:
             return find_first_difference(self._sum_bits(), self._sums)
-        number = find_first_mismatch(self.flatten(), flat.cpu())
+        rows = self.flatten()
+        number = find_first_mismatch(rows if self._device.type == "cpu" else (row.cpu() for row in rows), flat.cpu())
         return -1 if number is None else number
 
     def find_reshaped(self) -> int | None:

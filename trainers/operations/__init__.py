@@ -11,12 +11,17 @@ from ripieno.trainers.operations.batch_inference import load_predictor, predict_
 from ripieno.trainers.operations.block_costs import compute_block_costs
 from ripieno.trainers.operations.compress_model import compress_model
 from ripieno.trainers.operations.evaluate import evaluate, summarize_split
-from ripieno.trainers.operations.federate.batched_client_training import run_local_updates, run_mean_update
+from ripieno.trainers.operations.federate.batched_client_training import (
+    run_local_updates,
+    run_mean_update,
+    train_mean_update,
+)
 from ripieno.trainers.operations.federate.client_bundles import repeat_for_clients
 from ripieno.trainers.operations.federate.client_data_partition import describe_partition
 from ripieno.trainers.operations.federate.client_evaluation import evaluate_client
 from ripieno.trainers.operations.federate.grouped_client_updates import with_stacked_updates, with_summed_updates
-from ripieno.trainers.operations.federate.local_client_training import run_local_update
+from ripieno.trainers.operations.federate.kept_updates import with_kept_inputs, with_kept_output
+from ripieno.trainers.operations.federate.local_client_training import run_local_update, train_local_update
 from ripieno.trainers.operations.federate.malicious_clients import with_attack
 from ripieno.trainers.operations.federate.own_client_training import (
     run_own_evaluation,
@@ -31,7 +36,7 @@ from ripieno.trainers.operations.federate.secure_aggregation import (
     run_masked_update,
     share_secrets,
 )
-from ripieno.trainers.operations.federate.server_aggregation import combine
+from ripieno.trainers.operations.federate.server_aggregation import combine, with_inputs_on_device
 from ripieno.trainers.operations.local_sgd_steps import run_local_steps
 from ripieno.trainers.operations.lr_range_test import run_range_test
 from ripieno.trainers.operations.merge.best_source import take_best_source
@@ -61,9 +66,11 @@ from ripieno.trainers.training.worker_context import Context
 
 __all__ = ["KINDS", "Json", "Kind", "Outputs", "run_kind"]
 
-_LOCAL_UPDATE = with_compression(
+_SENT_UPDATE = with_compression(
     with_attack(with_own_training(with_personal_parameters(run_local_update), run_own_update)), "update"
 )
+_LOCAL_UPDATE = with_kept_output(_SENT_UPDATE, "local_update", train_local_update)
+_COMBINE = with_decompression(with_inputs_on_device(with_stacked_updates(with_summed_updates(combine))), "update.")
 
 KINDS: Mapping[str, Kind] = {
     "aggregate": with_decompression(aggregate, "gradient."),
@@ -73,7 +80,7 @@ KINDS: Mapping[str, Kind] = {
     "block_costs": compute_block_costs,
     "candidate": run_candidate,
     "chance_level": measure_chance_level,
-    "combine": with_decompression(with_stacked_updates(with_summed_updates(combine)), "update."),
+    "combine": with_kept_inputs(_COMBINE, {"local_update": train_local_update, "mean_update": train_mean_update}),
     "compress_model": compress_model,
     "cosines": compute_cosines,
     "count_samples": count_samples,
@@ -91,7 +98,7 @@ KINDS: Mapping[str, Kind] = {
     "local_update": _LOCAL_UPDATE,
     "local_update_bundle": repeat_for_clients(_LOCAL_UPDATE),
     "local_updates": run_local_updates,
-    "mean_update": run_mean_update,
+    "mean_update": with_kept_output(run_mean_update, "mean_update", train_mean_update),
     "merge": merge_models,
     "average_personal": average_personal,
     "partition": describe_partition,

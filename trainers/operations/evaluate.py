@@ -55,7 +55,7 @@ def evaluate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context:
     """
     request = msgspec.convert(params, EvaluateParams)
     model = context.model(request.model)
-    model.load(inputs["weights"])
+    model.load(context.kept.find("weights", inputs["weights"]), is_watched=False)
     span = context.span(request.split, request.start, request.count)
     samples = (
         span if request.drawn is None else context.sample_subset(request.split, request.drawn)[span.start : span.stop]

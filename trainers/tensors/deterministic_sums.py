@@ -7,7 +7,7 @@ for one core.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from math import inf
+from math import ceil, inf
 from typing import Any
 
 import numpy as np
@@ -22,6 +22,8 @@ BLOCK = 16  # gradients per partial sum
 CHUNK = 1 << 17  # elements: 1 MiB of float64
 SUM_CHUNK = 1 << 15  # for elementwise sums, whose bits do not depend on it: 256 KiB of float64
 DEVICE_CHUNK = 1 << 24  # on an accelerator, where each chunk costs a kernel launch
+MIN_DEVICE_CHUNK = 1 << 18
+DEVICE_CHUNKS = 4  # so that a float64 copy of one takes half the memory of the whole in float32
 ROUGH_ROW = 1 << 13  # elements whose squares are summed in float32 at a time
 MIN_ROUGH_NORM2 = 1e-20  # above it, squares that underflow in float32 do not matter
 
@@ -70,7 +72,7 @@ def _sum_into(total: Tensor, flats: Sequence[Tensor], factors: Sequence[float], 
         if len(arrays) == 2:
             first = _average_pair_into(total.numpy(), arrays, first, last)
         return _average_into(total.numpy(), arrays, factors[0], first, last)
-    chunk = SUM_CHUNK if total.is_cpu else DEVICE_CHUNK
+    chunk = SUM_CHUNK if total.is_cpu else _choose_device_chunk(len(total))
     scratch = [total.new_empty(min(chunk, last - first), dtype=torch.float64) for _ in range(3)]
     for start in range(first, last, chunk):
         end = min(start + chunk, last)
@@ -79,13 +81,20 @@ def _sum_into(total: Tensor, flats: Sequence[Tensor], factors: Sequence[float], 
             target = partial if block else acc
             for number in range(block, min(block + BLOCK, len(flats))):
                 addend = target if number == block else term
-                addend.copy_(flats[number][start:end]).mul_(factors[number])
+                part = flats[number][start:end]
+                if not total.is_cpu:  # a part on the host would be widened there, before its upload
+                    part = part.to(total.device)
+                addend.copy_(part).mul_(factors[number])
                 if number > block:
                     target.add_(term)
             if block:
                 acc.add_(partial)
         round_into(total[start:end], acc)
     return None
+
+
+def _choose_device_chunk(size: int) -> int:
+    return min(max(ceil(size / DEVICE_CHUNKS), MIN_DEVICE_CHUNK), DEVICE_CHUNK)
 
 
 def _is_exact_mean(total: Tensor, flats: Sequence[Tensor], factors: Sequence[float]) -> bool:
@@ -167,9 +176,24 @@ def sum_squares(tensors: Sequence[Tensor], *, rough: bool = False) -> Scalar:
 
 def squared_distance(first: Tensor, other: Tensor) -> float:
     """Return ‖t - u‖² for flat tensors. Cost: 0.4 ms per million float32 elements."""
+    if not first.is_cpu:
+        return float(start_squared_distance(first, other))
     parts = zip(first.split(CHUNK), other.split(CHUNK), strict=True)
     differences = (left.to(torch.float64, copy=True).sub_(right) for left, right in parts)
     return sum(_dot(difference, difference) for difference in differences)
+
+
+def start_squared_distance(first: Tensor, other: Tensor) -> Scalar:
+    """Return `squared_distance` without waiting for the tensors' device."""
+    if first.is_cpu:
+        return squared_distance(first, other)
+    chunk = _choose_device_chunk(len(first))
+    squares = []
+    for left, right in zip(first.split(chunk), other.split(chunk), strict=True):
+        difference = left.to(torch.float64, copy=True).sub_(right)
+        squares.append(difference.dot(difference))
+        del difference  # before the next one is allocated
+    return torch.stack(squares).sum()
 
 
 def step_statistics(mean: Tensor, now: Tensor, before: Tensor) -> tuple[float, float]:

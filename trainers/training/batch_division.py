@@ -2,7 +2,8 @@
 
 All passes of a kind in one work item have the same limit, so two numbers are enough to repeat it bit for bit; see
 `ripieno._shared.pass_sizes`. A process remembers the sizes for each model, and never raises them again.
-`pass_weighting` decides whether such passes give the result of the whole batch.
+`pass_weighting` decides whether such passes give the result of the whole batch. Before anything is divided, the work
+starts again without the values that the process keeps on its GPU.
 
 Source: Composer's `device_train_microbatch_size="auto"`.
 """
@@ -25,6 +26,7 @@ from torch import nn
 from ripieno._shared.pass_sizes import COMPARED, EVALUATION, PASS_SIZES, TRAINING, PassSizes, encode_pass_sizes
 from ripieno._shared.warning_kinds import Warn
 from ripieno.trainers.errors import BatchDivided, TrainersError
+from ripieno.trainers.tensors.kept_values import KeptValues
 from ripieno.trainers.training.batch_inspection import find_batch_dependence
 
 T = TypeVar("T")
@@ -85,6 +87,7 @@ class _Item:
         planned: By kind, the size of the latest pass.
         notices: By kind, the warning about its division.
         is_stale: The sizes have changed since the present attempt began.
+        has_given_up: So has the room for kept values. Only the end of the whole attempt frees those that it holds.
     """
 
     model: Callable[[], str]
@@ -95,6 +98,7 @@ class _Item:
     planned: dict[str, int] = field(default_factory=dict)
     notices: dict[str, str] = field(default_factory=dict)
     is_stale: bool = False
+    has_given_up: bool = False
     has_evaluated: bool = False
     has_failed: bool = False
 
@@ -110,10 +114,13 @@ class BatchDivision:
     Args:
         given: Sizes that replace the spec's from the start. None turns division off, for an engine of an earlier
             release, which would not record it.
+    Attributes:
+        kept: The values on the GPU that a lack of memory gives up.
     """
 
     def __init__(self, given: PassSizes | None = MappingProxyType({})) -> None:
         self._given = given
+        self.kept = KeptValues()
         self._found: dict[str, dict[str, int]] = {}  # by model arguments
         self._verdicts: dict[str, dict[Hashable, Any]] = {}  # likewise
         self._item: _Item | None = None
@@ -144,12 +151,16 @@ class BatchDivision:
         if pinned is not None:
             params = {name: value for name, value in params.items() if name != PASS_SIZES}
         if self._given is None or self._item is not None:
-            return operation(params)
+            try:
+                return operation(params)
+            except Exception as error:
+                self._give_up_kept(error)  # for the work item that this one is a part of
+                raise
         given = self._given if pinned is None else pinned
         found = self._found.get(_identify_model(params), {}) if self._found and pinned is None else {}
         item = self._item = _Item(lambda: _identify_model(params), given, {**given, **found}, may_repeat)
         try:
-            outputs, metrics = self.repeat(lambda: operation(params))
+            outputs, metrics = self._repeat(item, lambda: operation(params), is_whole=True)
         finally:
             self._item = None
             if item.notice:
@@ -165,22 +176,33 @@ class BatchDivision:
         """
         if (item := self._item) is None or item.is_stale:
             return attempt()
+        return self._repeat(item, attempt, is_whole=False)
+
+    def _repeat(self, item: _Item, attempt: Callable[[], T], *, is_whole: bool) -> T:
         used, has_evaluated = dict(item.used), item.has_evaluated
         while True:
             try:
                 result = attempt()
-                if not item.is_stale:
+                if not item.is_stale or (item.has_given_up and not is_whole):
                     return result
                 del result
-            except Exception:
-                if not item.is_stale:
+            except Exception as error:
+                self._give_up_kept(error)
+                if not item.is_stale or (item.has_given_up and not is_whole):
                     raise
             if not item.may_repeat():
                 raise BatchDivided(item.notice, dict(item.sizes))
             item.used = dict(used)
             item.has_evaluated = has_evaluated
             item.is_stale = False
+            item.has_given_up = False
             _free_memory()
+
+    def _give_up_kept(self, error: Exception) -> None:
+        """Have the work item start again without the kept values, if there are any and `error` is a lack of memory."""
+        if (item := self._item) is not None and is_out_of_memory(error) and self.kept.give_up():
+            item.is_stale = True
+            item.has_given_up = True
 
     def repeat_evaluation(self, evaluate: Callable[[], T]) -> T:
         """Call `repeat` for a work item's first evaluation, which saves repeating the training before it."""
@@ -290,7 +312,8 @@ class BatchDivision:
 
     def forbid_stacking(self, error: Exception, batch_size: int) -> None:
         """Limit the passes to one client's batch, if `error` is a lack of memory in a pass over several clients."""
-        if (item := self._item) is not None and is_out_of_memory(error):
+        self._give_up_kept(error)
+        if (item := self._item) is not None and not item.has_given_up and is_out_of_memory(error):
             item.sizes[TRAINING], item.is_stale = batch_size, True
             item.notices[TRAINING] = "the clients of federate.together do not fit in memory, so they train one by one."
 
@@ -350,6 +373,7 @@ class BatchDivision:
                 self._item.planned.pop(EVALUATION, None)
 
     def _get_shrinkable(self, error: Exception, kind: str) -> _Item | None:
+        self._give_up_kept(error)
         item = self._item
         if (
             item is None

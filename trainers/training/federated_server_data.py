@@ -81,10 +81,12 @@ class Proxy:
     uses_batch_statistics: bool = False
 
     def loss_and_gradient(self, weights: Tensors, batch: Any) -> tuple[float, Tensor]:
-        """Return the loss and the flat gradient [P], in eval mode so that buffers do not change."""
+        """Return the loss and the flat gradient [P], on the weights' device. Eval mode keeps the buffers."""
         model = self._load_for_evaluation(weights)
         with self.context.randomness():
             loss = run_divisible_backward(self.context, model.module, batch)
+        if not weights[PARAMETERS].is_cpu:
+            return loss, model.take_flat_gradient()[0]
         return loss, model.take_gradient()[PARAMETERS]
 
     def run_training_pass(self, weights: Tensors, batch: Any) -> tuple[Tensor, Tensors]:
@@ -141,7 +143,8 @@ class Proxy:
         with self.context.randomness(), self.context.division.guard_training(model.module):
             update_batch_norm(model.module, self.context.task, passes, layers)
         statistics = {name: tensor for name, tensor in model.buffers() if name.endswith(RUNNING_STATISTICS)}
-        return {**weights, **{name: tensor.to("cpu", copy=True) for name, tensor in statistics.items()}}
+        device = weights[PARAMETERS].device
+        return {**weights, **{name: tensor.to(device, copy=True) for name, tensor in statistics.items()}}
 
     def trained(self, weights: Tensors, batch_size: int, plan: TrainingPlan) -> Tensors:
         """Return the weights after fine-tuning on the proxy dataset in train mode; NaN if it diverges."""
@@ -202,7 +205,7 @@ class Proxy:
 
     def _load_model(self, weights: Tensors) -> FlatModel:
         model = self.context.model(self.arguments)
-        model.load({**self.fixed_tensors, **weights})
+        model.load({**self.fixed_tensors, **weights}, is_watched=False)
         return model
 
 

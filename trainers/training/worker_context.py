@@ -53,6 +53,7 @@ from ripieno.trainers.tasks.task_loading import find_other_task_args, vary_task
 from ripieno.trainers.tasks.task_on_device import view_on_device
 from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
 from ripieno.trainers.tensors.device_transfer import copy_to_host
+from ripieno.trainers.tensors.kept_values import KeptValues
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.batch_cutting import BatchCutter, split_plainly
 from ripieno.trainers.training.batch_division import BatchDivision
@@ -67,6 +68,7 @@ from ripieno.trainers.training.epoch_batches import (
 from ripieno.trainers.training.frozen_cache.cached_passes import FrozenCache
 from ripieno.trainers.training.recent_tasks import RecentTasks
 from ripieno.trainers.training.step_profiler import StepProfiler
+from ripieno.trainers.weights.flat_parameter_layout import BUFFER, PARAMETERS
 from ripieno.trainers.weights.model_file import require_loadable
 
 if TYPE_CHECKING:
@@ -274,6 +276,18 @@ class Context:
     @property
     def run_seed(self) -> int:
         return self.seed if self._run_seed is None else self._run_seed
+
+    @property
+    def kept(self) -> KeptValues:
+        """The values that stay on the device between work items."""
+        return self.division.kept
+
+    def upload_weights(self, weights: Tensors) -> Tensors:
+        """Return read-only weights whose parameters and buffers are on the device, unless it lacks the memory."""
+        if self.device.type == "cpu":
+            return weights
+        buffers = (name for name in weights if name.startswith(BUFFER))
+        return self.kept.upload("weights", weights, self.device, [PARAMETERS], buffers)
 
     def model(self, arguments: Mapping[str, Any]) -> FlatModel:
         """Return the cached model for these arguments (see `build_model`), with whichever weights were last loaded."""

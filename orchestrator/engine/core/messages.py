@@ -86,6 +86,14 @@ STOP_AFTER, STEPS = "stop_after", "steps"
 """STOP_AFTER is a parameter of work that returns a partial result when canceled: its step limit, or None. STEPS is the
 metric with the number of steps done. Rerunning with that number as STOP_AFTER gives the same result."""
 
+ON_DEVICE, ON_HOST = "on_device", "on_host"
+"""ON_DEVICE is a parameter of a server's step that computes on its worker's GPU. The metric ON_HOST says that it lacked
+the memory there, so that a rerun must do without the parameter."""
+
+REDOES = "redoes"
+"""A parameter of work whose inputs were kept on a worker: the kind and the number of the work items that it repeats on
+any other worker. Its timeout includes theirs."""
+
 FIND_PORT, COMMAND, TERMINATE = "find_port", "command", "terminate"
 """Operations of a command's workers. TERMINATE ends the COMMAND with the same parameter `start`."""
 

@@ -18,6 +18,8 @@ from ripieno.orchestrator.engine.core.messages import (
     LEASE,
     MISSING_INPUT,
     NO_TIMEOUT_S,
+    ON_DEVICE,
+    ON_HOST,
     REPORT,
     RESIDUAL,
     SEND,
@@ -55,6 +57,8 @@ def make_reproducible(work: Work, result: Result) -> Work:
         return work._replace(kind=FLOWER_ROUND, inputs={}, place=Place(), timeout_s=NO_TIMEOUT_S)
     if sizes := read_pass_sizes(result.metrics):
         work = work._replace(params={**work.params, PASS_SIZES: sizes})
+    if ON_HOST in result.metrics and ON_DEVICE in work.params:
+        work = work._replace(params={**work.params, ON_DEVICE: False})
     text = {STOP_AFTER: STEPS} if STOP_AFTER in work.params else {}
     text |= {RANKS: RANKS} if TRAINER in work.params else {}
     found = {param: int(result.metrics[metric]) for param, metric in text.items() if metric in result.metrics}

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable
 from heapq import heappop, heappush
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
-from ripieno.orchestrator.engine.core.messages import CONTROL, Assignment
+from ripieno.orchestrator.engine.core.messages import CONTROL, REDOES, Assignment, Work
 from ripieno.orchestrator.engine.core.retry_policy import FIRST_TIMEOUT_FACTOR, MIN_TIMEOUT_S, TIMEOUT_FACTOR
 
 Key: TypeAlias = tuple[int, int]  # work id, attempt
@@ -103,7 +103,16 @@ class OutstandingAssignments:
             self._unmeasured.add(key)
             timeout_s = FIRST_TIMEOUT_FACTOR * MIN_TIMEOUT_S
         self.since_s[key] = now_s
-        heappush(self._due, (now_s + timeout_s, key))
+        heappush(self._due, (now_s + timeout_s + self._estimate_redoing_s(work), key))
+
+    def _estimate_redoing_s(self, work: Work) -> float:
+        """Return the timeouts of the work items that this one may have to repeat."""
+        redone: Any = work.params.get(REDOES)
+        if redone is None:
+            return 0.0
+        kind, count = redone
+        timeout_s = self._hard_deadline_s or self._estimate_timeout_s(kind) or FIRST_TIMEOUT_FACTOR * MIN_TIMEOUT_S
+        return float(count * timeout_s)
 
     def _estimate_timeout_s(self, kind: str) -> float | None:
         """Return the adaptive timeout for a kind of work, or None before its first result."""

@@ -14,6 +14,8 @@ from msgspec import Struct
 from ripieno.orchestrator.engine.core.messages import (
     AGGREGATOR,
     NONE,
+    ON_DEVICE,
+    ON_HOST,
     OPTIONAL,
     STOP_AFTER,
     WITHHELD,
@@ -51,8 +53,8 @@ LAMBDA = "lambda."
 
 MAX_NAMES = 50  # different metrics, since sites choose the names
 
-NOT_SHOWN = ("sum_norm2", "mean_norm2")
-"""Round metrics that are only for the quorum and are not logged."""
+NOT_SHOWN = ("sum_norm2", "mean_norm2", ON_HOST)
+"""Round metrics that are only for the quorum or a replay, and are not logged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,10 +108,13 @@ class FederationSettings:
         averages_personal: The final model gets their mean.
         group_size: Simulated clients trained in one work item, >= 1.
         summed: Such a group returns only the sum of its weights, which is all that the rule needs.
-        remote_groups: If workers are on other hosts, split a round into this many groups that each upload only their
-            mean. 0 if the rule or the quorum needs each update.
+        mean_groups: If workers have GPUs or are on other hosts, split a round into this many groups that each output
+            only their mean. 0 if the rule or the quorum needs each update.
         on_workers: Workers initialize and validate the model instead of the aggregator, which has no GPU.
         combines_on_workers: They also run the rule, because it trains or evaluates on the proxy dataset.
+        averages_on_device: Each worker is one process with a GPU, which can hold the sum of a group.
+        combines_on_device: Workers run the rule on their GPU; see `with_inputs_on_device`.
+        keeps_updates: The only worker does that, so the updates never leave its GPU; see `kept_updates`.
         client_evaluation: Federated evaluation; None for none.
         waits_for_retries: A round waits for a client whose previous update missed the quorum.
         schedule: The scheduler of the clients' learning rate: {"name", options…}; None for none.
@@ -145,9 +150,12 @@ class FederationSettings:
     averages_personal: bool = False
     group_size: int = 1
     summed: bool = False
-    remote_groups: int = 0
+    mean_groups: int = 0
     on_workers: bool = False
     combines_on_workers: bool = False
+    averages_on_device: bool = False
+    combines_on_device: bool = False
+    keeps_updates: bool = False
     client_evaluation: ClientEvaluationSettings | None = None
     waits_for_retries: bool = False
     schedule: Json = None
@@ -190,12 +198,17 @@ class FederationSettings:
 
     @property
     def combine_place(self) -> Place:
-        return Place(role=WORKER if self.combines_on_workers else AGGREGATOR)
+        return Place(role=WORKER if self.combines_on_workers or self.combines_on_device else AGGREGATOR)
 
     @property
     def compressed(self) -> Mapping[str, Json]:
         """The work parameters for compression, if any."""
         return {} if self.compression is None else {"compression": self.compression}
+
+    @property
+    def kept_on_worker(self) -> Mapping[str, Json]:
+        """The work parameters of an update that stays on its worker, if any."""
+        return {"keep": True} if self.keeps_updates else {}
 
     @property
     def kept_on_clients(self) -> Mapping[str, Json]:
@@ -354,6 +367,7 @@ def build_combine_params(
         "optimizer": settings.server_optimizer,
         "privacy": None if settings.privacy is None else {**settings.privacy, "expected": settings.rounds.sampled},
         **({"scale": scale} if scale != 1 else {}),
+        **({ON_DEVICE: True} if settings.combines_on_device else {}),
         "round": version + 1,
         **({"split_state": True} if settings.control else {}),
         **settings.encode_progress(version),

@@ -12,11 +12,13 @@ from msgspec import Struct, field
 
 from ripieno.orchestrator.engine.core.messages import (
     NONE,
+    REDOES,
     REMOTE,
     RETRY,
     Cause,
     Counts,
     Failure,
+    Json,
     Place,
     Ref,
     Row,
@@ -237,8 +239,8 @@ class Federation(FederatedStrategy):
         if settings.group_size > 1:
             return map(self._request_group, split_into_groups(clients, settings.group_size))
         has_remote_workers = bool(clients) and any(REMOTE in joined.labels for joined in idle.joined.values())
-        if 0 < settings.remote_groups < len(clients) and has_remote_workers:
-            return map(self._request_group, split_into_groups(clients, ceil(len(clients) / settings.remote_groups)))
+        if 0 < settings.mean_groups < len(clients) and (has_remote_workers or settings.averages_on_device):
+            return map(self._request_group, split_into_groups(clients, ceil(len(clients) / settings.mean_groups)))
         if settings.bundles and clients and not has_remote_workers:
             state = self.state
             bundles = state.bundling.plan(
@@ -270,10 +272,9 @@ class Federation(FederatedStrategy):
             kind, params = GROUP_UPDATE, build_group_params(settings, clients, state.versions.number)
         else:
             local = state.versions.build_local_params(clients[0], settings)
-            kind, params = (
-                MEAN_UPDATE,
-                {"clients": [*map(int, clients)], "local": local, "equal": settings.equal_weights},
-            )
+            kind = MEAN_UPDATE
+            params = {"clients": [*map(int, clients)], "local": local, "equal": settings.equal_weights}
+            params = {**params, **settings.kept_on_worker}
         if factors := state.versions.weighting.factors:
             params = {**params, "factors": {client: factors.get(client, 1.0) for client in clients}}
         inputs = {"weights": state.versions.weights}
@@ -287,7 +288,7 @@ class Federation(FederatedStrategy):
             inputs |= {"server": state.server, "client": state.memory.get(client, NONE)}
         state.in_flight[state.next_id] = client
         place = Place(prefer=state.last_worker.get(client, "")) if settings.simulated else Place(worker=client)
-        params = state.versions.build_local_params(client, settings)
+        params = {**state.versions.build_local_params(client, settings), **settings.kept_on_worker}
         if client in state.discarded:
             params = {**params, RETRY: state.discarded.pop(client)}
         return WorkRequest(SINGLE_UPDATE, {k: ref for k, ref in inputs.items() if ref}, params, place, Counts.QUORUM)
@@ -298,6 +299,9 @@ class Federation(FederatedStrategy):
         inputs = build_combine_inputs(state.sent, state.versions.weights, state.server)
         inputs = {**inputs, "step_state": state.step_state} if state.step_state else inputs
         params = build_combine_params(self.settings, state.sent, state.versions.number, *self._weigh(idle))
+        if self.settings.keeps_updates:
+            redone: Json = [MEAN_UPDATE, 1] if state.sent[0].shared else [SINGLE_UPDATE, len(state.sent)]
+            params = {**params, REDOES: redone}
         return WorkRequest("combine", inputs, params, self.settings.combine_place, Counts.REQUIRED)
 
     def _weigh(self, idle: WorkerAvailability) -> tuple[Sequence[float], float]:

@@ -64,6 +64,7 @@ from ripieno.trainers.errors import (
 from ripieno.trainers.operations.operation_interface import Kind, Outputs
 from ripieno.trainers.rng_seeding import keep_draws_secret
 from ripieno.trainers.tasks.previous_stage_outputs import Previous
+from ripieno.trainers.tensors.kept_values import KeyedValue
 from ripieno.trainers.tensors.safetensors_encoding import view_bytes
 from ripieno.trainers.training.batch_division import DivisionRefused, PassTooLarge
 from ripieno.trainers.training.worker_context import SingleItemCache
@@ -101,15 +102,19 @@ def make_executor(values: Values, context: Context, run: RunOperation = run_oper
     SharedMemoryFull propagates, because it is not the work item's fault and would hit the next one too.
     """
     context, previous = replace(context, room=values.allocate), SingleItemCache[Previous]()
+    scope = object()  # a run within a trial has the same references for other values
 
     def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         try:
             inputs = {name: values.get(ref) for name, ref in work.inputs.items()}
+            if not context.is_site:  # it outlives an engine, and the next one may use a reference again
+                inputs = {name: KeyedValue(value, (scope, work.inputs[name])) for name, value in inputs.items()}
             if files := {name: inputs.pop(name) for name in PREVIOUS if name in inputs}:
                 context.task.previous = previous.get(0, lambda: open_previous(files, context.device))
             with _scope_logging(work), _scope_draws(context), intercept_exits():
                 model = work.params.get("model")
                 own = context.for_model(model) if isinstance(model, Mapping) else context
+                context.kept.select_model(model)
                 try:
                     outputs, metrics = run(work.kind, inputs, work.params, own.begin_work(work.id))
                 finally:
@@ -120,7 +125,8 @@ def make_executor(values: Values, context: Context, run: RunOperation = run_oper
             wanted: Any = work.params.get(ONLY_OUTPUTS, outputs)
             refs = {name: Ref(f"{work.id}.{name}") for name in outputs if name in wanted}
             for name, ref in refs.items():
-                _put(values, ref, outputs[name])
+                if _put(values, ref, outputs[name]):
+                    context.kept.rename(outputs[name], (scope, ref))
             return refs, metrics
         except BaseException as error:
             if isinstance(error, SharedMemoryFull) or is_shutdown_request(error):
@@ -159,13 +165,19 @@ def _add_audit_metrics(
     return added
 
 
-def _put(values: Values, ref: Ref, value: Tensors) -> None:
-    """Store an output. A conflict raises ValueConflict in a run that promises equal bits; else the first value wins."""
+def _put(values: Values, ref: Ref, value: Tensors) -> bool:
+    """Store an output. A conflict raises ValueConflict in a run that promises equal bits; else the first value wins.
+
+    Returns:
+        Whether the stored value is this one.
+    """
     try:
         values.put(ref, value)
     except ValueConflict:
         if get_determinism() in ("auto", "strict"):
             raise
+        return False
+    return True
 
 
 def classify_error(error: BaseException) -> Failure:

@@ -22,6 +22,7 @@ from ripieno.trainers import Context, Tensors, run_kind
 from ripieno.trainers.errors import ClientTooSmall, NonFinite
 from ripieno.trainers.operations.all_reduce_replica import Replica, join_names
 from ripieno.trainers.operations.federate.client_state import OWN, STATE
+from ripieno.trainers.tensors.kept_values import KeyedValue
 from ripieno.trainers.tensors.safetensors_encoding import wrap_bytes
 from ripieno.trainers.weights.flat_parameter_layout import select_mutable
 
@@ -133,7 +134,8 @@ class Simulation:
         if kind == "combine":
             self._record_proxy_use(metrics)
         named = {name: Ref(f"{work_id}.{name}") for name in outputs}
-        self.values |= {named[name]: value for name, value in outputs.items()}
+        # With a key, the clients of a round share one upload of the weights.
+        self.values |= {named[name]: KeyedValue(value) for name, value in outputs.items()}
         return WorkResult(work, Result(work_id, 0, "", named, metrics, 0.0, 0.0), 0.0)
 
     def _record_proxy_use(self, metrics: Mapping[str, float]) -> None:

@@ -4,27 +4,30 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from math import isfinite, nan
 from typing import Any, Literal, TypeAlias
 
 import msgspec
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from ripieno._shared.pass_sizes import TRAINING
+from ripieno.trainers.aggregation.running_mean import RunningMean
 from ripieno.trainers.data.client_partition import Partition
-from ripieno.trainers.errors import ClientDiverged, ClientTooSmall, WeightsMismatch
+from ripieno.trainers.errors import ClientDiverged, ClientTooSmall
 from ripieno.trainers.hooks.step_hooks import LoopHooks, has_step_hooks
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.federate.client_state import enter_client
 from ripieno.trainers.operations.federate.local_client_training import (
     LocalTraining,
     compute_client_metrics,
-    run_local_update,
     train_client,
+    train_local_update,
 )
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tensors.deterministic_sums import add_to, squared_distance
+from ripieno.trainers.tensors.kept_values import download_joined
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.batch_division import is_out_of_memory
 from ripieno.trainers.training.local_training_results import TrainingPlan, TrainingResult
@@ -231,39 +234,38 @@ def run_mean_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json], c
     Metrics: <name>.<client> for each metric of `run_local_update`. A client that is too small has only a weight of 0,
     and one that diverged has a NaN loss.
 
-    Exact: Sums in float64 and rounds once. Integer buffers are those of the first client.
+    Exact: See `RunningMean`.
     """
+    outputs, metrics = train_mean_update(inputs, params, context)
+    return {"mean": download_joined(outputs["mean"])}, metrics
+
+
+def train_mean_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    """Do as `run_mean_update`, but leave the mean on the device if the received weights have room there."""
     request = msgspec.convert(params, MeanUpdate)
-    sums: dict[str, Tensor] = {}
-    dtypes: dict[str, torch.dtype] = {}
+    weights = context.upload_weights(inputs["weights"])
+    work = partial(_average_clients, weights, request, context)
+    model = context.find_model_with_base(request.model)
+    return work() if model is None else model.run_checking_base_once(weights, work)
+
+
+def _average_clients(weights: Tensors, request: MeanUpdate, context: Context) -> Outputs:
+    mean = RunningMean(None if context.device.type == "cpu" else weights[PARAMETERS])
     metrics: dict[str, float] = {}
-    total = 0.0
     for work_id, client in enumerate(request.clients, start=request.first_id):
         simulated = {**request.local["simulated"], "number": client}
-        client_params = {**request.local, "client": str(client), "simulated": simulated, "model": request.model}
+        params = {**request.local, "client": str(client), "simulated": simulated, "model": request.model}
         try:
-            outputs, found = run_local_update(inputs, client_params, context.for_work(work_id))
+            outputs, found = train_local_update(
+                {"weights": weights}, params, context.begin_work(work_id), checks_buffers=True
+            )
         except ClientTooSmall:
             found = {"weight": 0.0}
         except ClientDiverged:
             found = {"weight": 1.0, "loss": nan}
         else:
             weight = (1.0 if request.equal else found["weight"]) * request.factors.get(str(client), 1.0)
-            total += weight
-            for name, tensor in outputs["update"].items():
-                dtypes[name] = tensor.dtype
-                _accumulate(sums, name, tensor, weight)
+            mean.add(outputs["update"], weight)
+            del outputs  # before the next client trains
         metrics |= {f"{name}.{client}": value for name, value in found.items()}
-    mean = {name: t.div_(total).to(dtypes[name]) if t.is_floating_point() else t for name, t in sums.items()}
-    return {"mean": mean}, metrics
-
-
-def _accumulate(sums: dict[str, Tensor], name: str, tensor: Tensor, weight: float) -> None:
-    """Add a floating-point tensor to its weighted sum, or keep the first of any other. Raises WeightsMismatch."""
-    if name not in sums:
-        floating = tensor.is_floating_point()
-        sums[name] = torch.full(tensor.shape, -0.0, dtype=torch.float64) if floating else tensor.clone()
-    if tensor.shape != sums[name].shape:
-        raise WeightsMismatch(name, f"shape {list(sums[name].shape)}", f"shape {list(tensor.shape)}")
-    if tensor.is_floating_point():
-        add_to(sums[name].view(-1), tensor.cpu().reshape(-1), weight)
+    return {"mean": mean.finish()}, metrics

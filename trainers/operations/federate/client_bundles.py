@@ -24,7 +24,9 @@ def repeat_for_clients(kind: Kind) -> Kind:
     def run(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
         arguments: Any = params["model"]
         work, model = partial(run_each, inputs, params, context), context.find_model_with_base(arguments)
-        return work() if model is None else model.run_checking_base_once(inputs["weights"], work)
+        if model is None:
+            return work()
+        return model.run_checking_base_once(context.upload_weights(inputs["weights"]), work)
 
     def run_each(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
         each: Any = params["each"]

@@ -50,11 +50,14 @@ def with_summed_updates(kind: Kind) -> Kind:
         summed = sum(counts)
         if sums:
             mean = _divide_sums(list(sums.values()), summed, weights)
+        elif len(means) == 1:
+            (only,) = means.values()
+            mean = {**only, PARAMETERS: only[PARAMETERS].to(weights[PARAMETERS].device)}
         else:
             first_ids, totals = list(means), [0.0] * len(means)
             for u, count in zip(updates, counts, strict=True):
                 totals[bisect_right(first_ids, u.id) - 1] += count
-            mean = average_models(list(means.values()), totals)
+            mean = average_models(list(means.values()), totals, weights[PARAMETERS].device)
         norm = sqrt(squared_distance(mean[PARAMETERS], weights[PARAMETERS]))
         others = {name: value for name, value in inputs.items() if not name.startswith((SUM, MEAN))}
         total = UpdateInfo(updates[0].id, "", sum(update.samples for update in updates), weight=summed, norm=norm)

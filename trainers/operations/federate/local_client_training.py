@@ -17,6 +17,7 @@ from ripieno.trainers.aggregation import ClientRound, make_rule
 from ripieno.trainers.aggregation.aggregation_rule_interface import Control
 from ripieno.trainers.aggregation.feddyn import FedDyn
 from ripieno.trainers.aggregation.rule_guard import GuardedRule
+from ripieno.trainers.aggregation.running_mean import join_float_buffers
 from ripieno.trainers.aggregation.scaffold import Scaffold
 from ripieno.trainers.data.client_partition import Partition
 from ripieno.trainers.errors import AccountantMissing, ClientDiverged, ClientTooSmall
@@ -29,7 +30,9 @@ from ripieno.trainers.optimizing.lr_schedules import Scheduled
 from ripieno.trainers.rng_seeding import derive_seed
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.sample_order import overrides_order
-from ripieno.trainers.tensors.deterministic_sums import squared_distance
+from ripieno.trainers.tensors.deterministic_sums import start_squared_distance
+from ripieno.trainers.tensors.device_transfer import copy_to_device
+from ripieno.trainers.tensors.kept_values import download_joined
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.dp_sgd import PrivateStep, SamplePrivacy
 from ripieno.trainers.training.local_training_results import (
@@ -160,13 +163,25 @@ def run_local_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json], 
         WeightsMismatch, PartitionImpossible, LabelsMissing: This machine has another model or other data.
     Source: For μ, Li et al. 2020, FedProx, arXiv:1812.06127.
     """
+    outputs, metrics = train_local_update(inputs, params, context)
+    return {name: download_joined(value) for name, value in outputs.items()}, metrics
+
+
+def train_local_update(
+    inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context, *, checks_buffers: bool = False
+) -> Outputs:
+    """Do as `run_local_update`, but leave the outputs on the device if the received weights have room there.
+
+    Args:
+        checks_buffers: A buffer with NaN or Inf also means divergence. In a sum, the server could not drop it.
+    Cost: On a GPU, one wait besides those of the steps.
+    """
     request = msgspec.convert(params, LocalUpdateParams)
     model = context.model(request.model)
-    weights = inputs["weights"]
-    model.load(weights)
-    rule, flat = _make_client_rule(request), weights[PARAMETERS]
-    state = inputs["client"][PARAMETERS] if "client" in inputs else torch.zeros_like(flat) if rule else flat
-    client = ClientRound(flat, inputs.get("server", {}), state)
+    weights = context.upload_weights(inputs["weights"])
+    model.load(weights, is_watched=False)
+    rule = _make_client_rule(request)
+    client = _begin_round(request, inputs, weights, context)
     correction = rule.correct_gradient(client) if rule else None
     data = make_client_loader(request, context)
     make_step = TrainingStep if request.privacy is None else partial(PrivateStep, request.privacy, data.indices)
@@ -179,15 +194,36 @@ def run_local_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json], 
     own = inputs.get(OWN, {}) if request.client_state else None
     with _explain_single_sample(request, data), enter_client(request.client, request.round, model, weights, own) as me:
         trained = train_client(step, request, data)
-    kept = {OWN: export_state(me)} if request.client_state else {}
-    update = model.weights()
-    metrics = check_client_metrics(request, trained, data, squared_distance(update[PARAMETERS], flat))
-    if isinstance(step, PrivateStep):
-        metrics[CLIPPED] = step.clipped / max(step.seen, 1)
-    if rule is None:
-        return {"update": select_mutable(update), **kept}, metrics
-    state = rule.update_client_state(client, update[PARAMETERS], metrics.get("reach"))
-    return {"update": select_mutable(update), "client": {PARAMETERS: state}, **kept}, metrics
+    outputs = {OWN: export_state(me)} if request.client_state else {}
+    private = {CLIPPED: step.clipped / max(step.seen, 1)} if isinstance(step, PrivateStep) else {}
+    optimizer.state.clear()  # the copy of the weights takes its place in memory
+
+    update = select_mutable(model.weights(on_device=not weights[PARAMETERS].is_cpu))
+    norm2 = start_squared_distance(update[PARAMETERS], weights[PARAMETERS])
+    if checks_buffers and len(buffers := join_float_buffers(update)):
+        norm2 = norm2 + buffers.mul(0).sum(dtype=torch.float64)  # NaN unless all are finite
+    metrics = check_client_metrics(request, trained, data, float(norm2)) | private
+    if rule is not None:
+        if client.weights.is_cpu:
+            update = download_joined(update)
+        outputs["client"] = {PARAMETERS: rule.update_client_state(client, update[PARAMETERS], metrics.get("reach"))}
+    return {"update": update, **outputs}, metrics
+
+
+def _begin_round(
+    request: LocalUpdateParams, inputs: Mapping[str, Tensors], weights: Tensors, context: Context
+) -> ClientRound:
+    """Return the inputs of the rule's client side: beside `weights` for a built-in rule, and else on the host."""
+    flat = (inputs["weights"] if request.control == "custom" else weights)[PARAMETERS]
+    if not request.control:
+        return ClientRound(flat, {}, flat)
+    server = inputs.get("server", {})
+    state = inputs["client"][PARAMETERS] if "client" in inputs else torch.zeros_like(flat)
+    if not flat.is_cpu and state.is_cpu:
+        state = copy_to_device(state, context.device)
+    if not flat.is_cpu and request.control == "scaffold":  # FedDyn's clients do not read the server's state
+        server = context.kept.upload("server", server, context.device, vectors=server)
+    return ClientRound(flat, server, state)
 
 
 def train_client(step: TrainingStep, request: LocalTraining, data: SubsetLoader) -> TrainingResult:

@@ -15,14 +15,19 @@ from ripieno.trainers.aggregation.proxy_distribution_shift import is_shifted
 from ripieno.trainers.aggregation.rule_guard import GuardedRule
 from ripieno.trainers.aggregation.update_statistics import measure_updates
 from ripieno.trainers.hooks.step_hooks import HOOK, FlatStep, has_step_hooks, step_with_hooks
-from ripieno.trainers.operations.operation_interface import Json, Outputs
+from ripieno.trainers.operations.operation_interface import Json, Kind, Outputs
 from ripieno.trainers.optimizing.optimizer_state_serialization import STATE
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.deterministic_sums import squared_distance
+from ripieno.trainers.tensors.device_transfer import copy_to_device
+from ripieno.trainers.tensors.kept_values import download_joined
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.federated_server_data import Proxy
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, select_frozen
+
+ON_DEVICE, ON_HOST = "on_device", "on_host"
+"""A parameter and a metric; see `with_inputs_on_device`."""
 
 
 class UpdateInfo(msgspec.Struct, frozen=True):
@@ -82,6 +87,47 @@ class CombineParams(msgspec.Struct, frozen=True):
     round: int = 0
 
 
+def with_inputs_on_device(kind: Kind) -> Kind:
+    """Wrap `combine` so that, with the parameter "on_device", the rule computes on the device.
+
+    It then gets the weights, the server's vectors and the updates' parameters there, as far as those have room. The new
+    weights and state stay there for the next round. After a lack of memory the rule computes on the host, which rounds
+    differently, so the metric "on_host" tells a replay to do the same.
+    """
+
+    def run(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+        kept = context.kept
+        if not (params.get(ON_DEVICE) and kept.claim(context.device)):
+            outputs, metrics = kind({name: _download_value(value) for name, value in inputs.items()}, params, context)
+            has_moved = params.get(ON_DEVICE) and context.device.type != "cpu"
+            return outputs, {**metrics, ON_HOST: 1.0} if has_moved else metrics
+        placed = {name: _place_input(name, value, context) for name, value in inputs.items()}
+        outputs, metrics = kind(placed, params, context)
+        return {role: kept.download(role, value) for role, value in outputs.items()}, metrics
+
+    return run
+
+
+def _download_value(value: Tensors) -> Tensors:
+    return value if all(tensor.is_cpu for tensor in value.values()) else download_joined(value)
+
+
+def _place_input(name: str, value: Tensors, context: Context) -> Tensors:
+    if name == "weights":
+        return context.upload_weights(value)
+    if name == "server":
+        vectors = [key for key, tensor in _select_rule_state(value).items() if tensor.dim()]
+        return context.kept.upload(name, value, context.device, vectors)
+    if PARAMETERS not in value:
+        return value
+    flat = value[PARAMETERS]
+    # A group's mean is read only once, in parts.
+    if flat.is_cpu and name.startswith("update.") and context.kept.reserve_update(flat.nbytes, context.device):
+        flat = copy_to_device(flat, context.device)
+    # Buffers are many and small, so the host averages them sooner than it could launch the kernels.
+    return {PARAMETERS: flat, **download_joined({key: value[key] for key in value if key != PARAMETERS})}
+
+
 def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
     """Aggregate client updates into new weights. Non-finite updates are dropped; if all are, nothing changes.
 
@@ -110,23 +156,28 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     sent = [_make_update(infos, inputs) for infos in sorted(request.updates, key=lambda info: info.id)]
     updates = [update for update in sent if _is_usable(update, rule)]
     server = {**inputs.get("server", {}), **inputs.get("step_state", {})}
+    by_id = {info.id: info for info in request.updates}
+    used = [by_id[update.work_id] for update in updates]
+    of_clients = _measure_clients(updates, [info.norm for info in used])
     if not updates:
         combined = AggregationResult(_clone_value(weights), _clone_value(server), {})
     elif request.privacy is not None:
         combined = compute_private_mean(weights, updates, request.privacy, _select_rule_state(server))
     else:
-        scaled = updates if request.scale == 1 else [_scale_update(update, request.scale) for update in updates]
+        scaled = updates if request.scale == 1 else _scale_updates(updates, request.scale, context)
         options = msgspec.structs.asdict(request.proxy)
         proxy = Proxy(context.with_whole_splits(), request.model, fixed_tensors=select_frozen(weights), **options)
         cohort = Cohort(weights, scaled, request.population, _select_rule_state(server), request.optimizer is not None)
         work = partial(_apply_rule, rule, cohort, proxy, request.round)
         combined = model.run_checking_base_once(weights, work) if rule.uses_proxy else work()
     if updates and (request.optimizer is not None or has_step_hooks(context.task)):
-        combined = _take_server_step(request, weights, combined, server, context)
-    by_id = {info.id: info for info in request.updates}
-    used = [by_id[update.work_id] for update in updates]
+        on_host = combined._replace(weights=_download_value(combined.weights))
+        combined = _take_server_step(request, _download_value(weights), on_host, server, context)
+    before = weights[PARAMETERS]
     metrics = {
-        **_compute_round_metrics(weights, combined, updates, [info.norm for info in used]),
+        "counted": float(len(updates)),
+        "update_norm": sqrt(squared_distance(combined.weights[PARAMETERS].to(before.device), before)),
+        **of_clients,
         "samples": sum(info.samples for info in used),
         "dropped": float(len(sent) - len(updates)),
         **combined.metrics,
@@ -178,15 +229,11 @@ def _select_rule_state(server: Tensors) -> Tensors:
     return {name: tensor for name, tensor in server.items() if not name.startswith((STATE, HOOK))}
 
 
-def _compute_round_metrics(
-    weights: Tensors, combined: AggregationResult, updates: Sequence[Update], norms: Sequence[float | None]
-) -> dict[str, float]:
+def _measure_clients(updates: Sequence[Update], norms: Sequence[float | None]) -> dict[str, float]:
     norms2 = [norm**2 for norm in norms if norm is not None]
     moved = [(update.weights[PARAMETERS], update.base[PARAMETERS]) for update in updates]
     clients = measure_updates(moved, norms2 if len(norms2) == len(moved) else None)
     return {
-        "counted": float(len(updates)),
-        "update_norm": sqrt(squared_distance(combined.weights[PARAMETERS], weights[PARAMETERS])),
         "sum_norm2": clients.sum_norm2,
         "mean_norm2": clients.mean_norm2,
         **({} if isnan(clients.coherence) else {"coherence": clients.coherence}),
@@ -211,9 +258,16 @@ def _make_update(info: UpdateInfo, inputs: Mapping[str, Tensors]) -> Update:
     )
 
 
-def _scale_update(update: Update, scale: float) -> Update:
-    parameters = (update.weights[PARAMETERS] - update.base[PARAMETERS]).mul_(scale).add_(update.base[PARAMETERS])
-    return update._replace(weights={**update.weights, PARAMETERS: parameters})
+def _scale_updates(updates: Sequence[Update], scale: float, context: Context) -> list[Update]:
+    """Scale each change of the parameters. On a device that happens in place, since copies would double the memory."""
+    context.kept.drop_updates()  # a second attempt must not find scaled ones
+    scaled = []
+    for update in updates:
+        after = update.weights[PARAMETERS]
+        before = update.base[PARAMETERS].to(after.device)
+        change = after - before if after.is_cpu else after.sub_(before)
+        scaled.append(update._replace(weights={**update.weights, PARAMETERS: change.mul_(scale).add_(before)}))
+    return scaled
 
 
 def _is_usable(update: Update, rule: Rule) -> bool:
