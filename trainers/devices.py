@@ -14,6 +14,8 @@ from ripieno._shared.warning_kinds import Warn
 POLL_S = 0.0002
 CALIBRATION_CYCLES = 10_000_000
 
+_is_shared = False
+
 
 def find_accelerator() -> torch.device | None:
     """Return this process's accelerator, or None if torch finds none."""
@@ -34,6 +36,8 @@ def get_memory_bytes(device: torch.device) -> int:
 
 def limit_memory(device: torch.device, fraction: float) -> None:
     """Let this process allocate only a fraction of the current device's memory, so that it cannot starve others."""
+    global _is_shared  # process-wide, like the limit
+    _is_shared = True
     if (set_fraction := getattr(torch.get_device_module(device), "set_per_process_memory_fraction", None)) is None:
         Warn.SLOWER.log(
             "torch cannot limit the memory of a shared %s device, so one worker may use up the memory that the other "
@@ -42,6 +46,11 @@ def limit_memory(device: torch.device, fraction: float) -> None:
         )
     else:
         set_fraction(float(fraction))
+
+
+def is_device_shared() -> bool:
+    """Return whether this process has only a fraction of its device; see `limit_memory`."""
+    return _is_shared
 
 
 def wait_for_event(event: torch.Event, timeout_s: float | None = None) -> bool:

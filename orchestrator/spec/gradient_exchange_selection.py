@@ -29,8 +29,8 @@ def find_central_option(spec: Spec) -> tuple[Keys, str] | None:
             "train",
             "overlap",
         ), "with train.overlap, one central process applies the updates, so no all-reduce is used"
-    if gpu % 1 and train.max_worker_count > 1:
-        return ("resources", "per_worker", "gpu"), "NCCL cannot connect workers that share a GPU"
+    if gpu % 1 and train.max_worker_count > 1 and train.trainer is not None:
+        return ("resources", "per_worker", "gpu"), "NCCL cannot connect sharded workers that share a GPU"
     return None
 
 

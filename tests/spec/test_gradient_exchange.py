@@ -20,6 +20,7 @@ def make_spec(gpu=0, **train):
         ({}, "auto"),
         ({"gpu": 1}, "collective"),
         ({"gpu": 0.5, "workers": 1}, "collective"),
+        ({"gpu": 0.5}, "collective"),
         ({"gpu": 1, "exchange": "central"}, "central"),
         ({"exchange": "collective"}, "collective"),
         ({"exchange_dtype": "bfloat16"}, "collective"),
@@ -36,7 +37,7 @@ def test_gpus_and_explicit_settings_choose_the_exchange(options, path):
     [
         ({"gpu": 1, "compression": "int8"}, "train.compression"),
         ({"gpu": 1, "local_steps": 2, "overlap": True}, "train.overlap"),
-        ({"gpu": 0.5}, "resources.per_worker.gpu"),
+        ({"gpu": 0.5, "trainer": "ddp"}, "resources.per_worker.gpu"),
     ],
 )
 def test_an_option_that_needs_the_central_exchange_is_named_in_the_plan_or_in_one_error(options, key):

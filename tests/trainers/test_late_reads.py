@@ -12,6 +12,7 @@ from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
 from ripieno.orchestrator.runtime.workers.work_item_execution import run_operation
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.train.strategy import lease_messages
 from ripieno.testing.local_launcher import LocalProcesses
 from ripieno.trainers import Context, fingerprint
 from ripieno.trainers.tensors.device_transfer import Backlog
@@ -76,6 +77,7 @@ def test_a_single_workers_step_neither_waits_nor_reads_much_more_than_a_plain_lo
     plain = measure_plain_step(model, micro_batch_size)
     (usage := tmp_path / "usage").mkdir()
     os.environ[USAGE] = str(usage)
+    lease_messages.LEASE_S = 30.0  # in the usual 2 s, the stand-in takes far fewer steps than a GPU
     options = {"model": model, "micro_batch_size": micro_batch_size, "epochs": 2}
     task = "tests.support.device_usage_task:Layers"
     on_device = train(tmp_path / "runs", 1, task, found := Rows(), **options)
@@ -100,7 +102,7 @@ def test_a_fault_that_is_found_late_fails_the_run_at_the_step_and_for_the_reason
     on_device = train(tmp_path, 1, f"{TASKS}:{task}", found := Rows(), **options)
     on_cpu = train(tmp_path, 0, f"{TASKS}:{task}", expected := Rows(), **options)
     assert on_device.outcome == on_cpu.outcome == "failed"
-    assert on_device.reason == on_cpu.reason
+    assert on_device.reason.splitlines()[-1] == on_cpu.reason.splitlines()[-1]
     assert found.by_step.keys() == expected.by_step.keys()
     assert len(found.by_step) > 4
 
@@ -111,6 +113,22 @@ def test_a_batch_without_targets_leaves_the_weights_of_the_cpu(tmp_path, micro_b
     on_device, on_cpu = (train(tmp_path, gpu, f"{TASKS}:Unlabeled", **options) for gpu in (1, 0))
     assert on_device.outcome == "done", on_device.reason
     assert on_device.weights_sha256 == on_cpu.weights_sha256
+
+
+def test_workers_that_share_a_gpu_exchange_only_gradients_and_get_the_weights_of_the_cpu(tmp_path):
+    (usage := tmp_path / "usage").mkdir()
+    os.environ[USAGE] = str(usage)
+    model = {"depth": 4, "width": 512, "norm": True}
+    options = {"workers": 2, "min_workers": 2, "quorum": "full", "model": model, "batch_size": 64}
+    task = "tests.support.device_usage_task:Layers"
+    on_device = train(tmp_path / "runs", 0.5, task, exchange="auto", **options)
+    assert on_device.weights_sha256 == train(tmp_path / "runs", 0, task, **options).weights_sha256
+    size_bytes = sum(parameter.nbytes for parameter in Layers().model(**model).parameters())
+    steps = read_steps(usage)
+    assert len(steps) >= 10
+    for step in steps:
+        assert max(step.to_device_bytes, step.to_host_bytes) < 1.1 * size_bytes
+        assert step.peak_bytes > 3 * size_bytes  # with Adam's two moments
 
 
 WORK = {

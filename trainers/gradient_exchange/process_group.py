@@ -1,4 +1,4 @@
-"""A process group that can be abandoned: gloo on CPUs, NCCL on GPUs. The only module that tells them apart."""
+"""A process group that can be abandoned: NCCL between GPUs, and otherwise gloo. The only module that tells them apart."""
 
 from __future__ import annotations
 
@@ -19,8 +19,10 @@ from torch import Tensor
 from torch.distributed import PrefixStore, Store
 
 from ripieno._shared.private_names import get_private, set_private
+from ripieno.trainers.devices import is_device_shared
 from ripieno.trainers.errors import ExchangeAborted
 from ripieno.trainers.gradient_exchange import nccl_backend
+from ripieno.trainers.tensors.device_transfer import copy_to_device, copy_to_host
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 
 TIMEOUT = timedelta(minutes=10)
@@ -51,6 +53,8 @@ class Group:
     NCCL's collectives only queue kernels, and an abort on any member may leave garbage on all. A result is valid once
     every member has waited for its device and then passed `require_open`.
 
+    NCCL refuses to connect two processes on one GPU. The tensors of members with a fraction of one go through the host.
+
     Attributes:
         changing_buffers: Names of the model's buffers that changed in a step of this group, equal on all members.
     """
@@ -63,7 +67,8 @@ class Group:
         self._host: Any = None  # always gloo, so that reading a message does not wait for the device
         self._store: tuple[Store, Store] | None = None  # the backends do not keep a Python store alive
         self._closed = self._is_initialized = False
-        self._is_nccl = nccl_backend.is_used_for(device)
+        self._is_nccl = nccl_backend.is_used_for(device) and not is_device_shared()
+        self._wire = device if self._is_nccl else torch.device("cpu")  # where the backend needs its tensors
 
     def connect(self, store: Store, rank: int, size: int, address: str, nccl_store: Store | None = None) -> None:
         """Form a group with the other members.
@@ -134,13 +139,14 @@ class Group:
         """Start an in-place all-reduce. Returns a function that waits for it and returns the tensor."""
         if self.size == 1:
             return lambda: tensor
+        sent = tensor if self._is_nccl else copy_to_host({0: tensor})[0]
         with self._open() as (bulk, _):
-            work = bulk.allreduce([tensor])
+            work = bulk.allreduce([sent])
 
         def wait() -> Tensor:
             with _network_errors():
                 work.wait()
-            return tensor
+            return tensor if sent is tensor else tensor.copy_(sent, non_blocking=True)
 
         return wait
 
@@ -148,6 +154,8 @@ class Group:
         """Return the elementwise maximum of a small one-dimensional tensor over all members."""
         if self.size == 1:
             return values
+        if not (self._is_nccl or values.is_cpu):
+            return copy_to_device(self.maximum(values.cpu()), values.device)
         if self._is_one_hop:
             return self._gather(values).amax(0)
         options = dist.AllreduceOptions()
@@ -199,7 +207,7 @@ class Group:
                 host.send([part], rank, 0).wait()
             for tensor in tensors.values():
                 if tensor.numel():
-                    bulk.send([_as_bytes(tensor.to(self._device).contiguous())], rank, 0).wait()
+                    bulk.send([_as_bytes(tensor.to(self._wire).contiguous())], rank, 0).wait()
             self._finish_transfer()
             host.send([torch.ones(1)], rank, 0).wait()
 
@@ -210,10 +218,10 @@ class Group:
             host.recv([size := torch.tensor([0])], rank, 0).wait()
             host.recv([header := torch.empty(int(size), dtype=torch.uint8)], rank, 0).wait()
             for name, dtype, shape, on_cpu in json.loads(header.numpy().tobytes()):
-                tensor = torch.empty(shape, dtype=getattr(torch, dtype), device=self._device)
+                tensor = torch.empty(shape, dtype=getattr(torch, dtype), device=self._wire)
                 if tensor.numel():
                     bulk.recv([_as_bytes(tensor)], rank, 0).wait()
-                tensors[name] = tensor.cpu() if on_cpu else tensor
+                tensors[name] = tensor.cpu() if on_cpu else tensor.to(self._device)
             host.recv([torch.empty(1)], rank, 0).wait()  # the sender has not aborted
             self._finish_transfer()
         return tensors
@@ -224,7 +232,7 @@ class Group:
         NCCL runs a member's transfers in order. Set `receives_first` on every other member, or all take turns.
         """
         chunks = -(-size_bytes // PROBE_CHUNK_BYTES)
-        outgoing, incoming = torch.zeros(2, size_bytes // chunks, dtype=torch.uint8, device=self._device)
+        outgoing, incoming = torch.zeros(2, size_bytes // chunks, dtype=torch.uint8, device=self._wire)
         with self._open() as (bulk, _):
 
             def start_sending() -> list[Any]:

@@ -302,7 +302,9 @@ def step_replica(inputs: Mapping[str, Tensors], params: Mapping[str, Json], cont
     for position, gradient in own.items():
         gradient.finish_from(layout, values[position])
     mean = average(layout, replica.weights, own, request.loss_weights, request.samples, Group(context.device))
-    metrics = replica.step(mean, request, context.stepper(request.model, request.optimizer), context)
+    stepper = context.stepper(request.model, request.optimizer)
+    metrics = replica.step(mean, request, stepper, context)
+    stepper.unbind()
     return _to_outputs(replica), metrics
 
 

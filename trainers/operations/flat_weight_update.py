@@ -74,7 +74,7 @@ def update_flat_weights(
         clip_norm = None
 
     def step_optimizer(before: Tensors, after: Tensors | None) -> Tensors:
-        return stepper.step(weights[PARAMETERS], gradient, before, clip_norm, options, after, unused)
+        return stepper.step(weights[PARAMETERS], gradient, before, clip_norm, options, after, unused, in_place=resident)
 
     learning_rate = float(options["lr"])
     step = FlatStep(

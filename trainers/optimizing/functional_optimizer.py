@@ -105,6 +105,7 @@ class Stepper:
         self.has_had_state = False  # set by the caller
         self._layout, self._settings, self._on_cpu = layout, settings, on_cpu
         self._shares: list[tuple[optim.Optimizer, Share]] = []
+        self._bound: tuple[Tensors, frozenset[int]] | None = None  # the state that the optimizers still have views of
         self._own = resolve_group_options(settings, [piece.name for piece in layout.pieces])
         self._group_boundaries = {
             number for number in range(1, len(self._own)) if self._own[number] != self._own[number - 1]
@@ -138,6 +139,8 @@ class Stepper:
         options: Mapping[str, Any] | None = None,
         out: Tensors | None = None,
         unused: frozenset[int] = frozenset(),
+        *,
+        in_place: bool = False,
     ) -> Tensors:
         """Take one step in place on `flat` and return the new state.
 
@@ -149,6 +152,8 @@ class Stepper:
             options: Optimizer options for this step only, such as lr or momentum.
             out: Output buffers shaped like `state`, used if the optimizer updates in place.
             unused: Numbers of the parameters without a gradient.
+            in_place: `out` shares the state's memory. On an accelerator, the optimizer then keeps that state until
+                `unbind`, since handing it over again would take the host longer than a small model's step.
 
         Raises:
             WeightsMismatch: The state belongs to another model or optimizer.
@@ -157,7 +162,10 @@ class Stepper:
         """
         if self._custom:
             return self._step_custom(flat, gradient, state, clip_norm, options or {}, unused)
-        state = self._prepare_state(state, unused)
+        is_bound = in_place and self._is_bound_to(state, unused)
+        if not is_bound:
+            self.unbind()
+            state = self._prepare_state(state, unused)
         if out is not None and out.keys() != state.keys():
             out = None
         parameters = {portion: parameter for _, share in self._shares for portion, parameter in share.items()}
@@ -170,18 +178,34 @@ class Stepper:
         now = {**self._options, **(options or {})}
         created: dict[str, Tensor] = {}
         try:
+            if is_bound:
+                for optimizer, _ in self._shares:
+                    set_options(optimizer, now)
+                    step_once(optimizer)
+                return state
             cores = min(count_useful_threads(len(flat)), len(self._shares)) if flat.is_cpu else 1
             shares = (self._shares[core::cores] for core in range(cores))
             run_concurrently([partial(_step, share, state, now, out, created) for share in shares])
             new_state = self._collect_state({**created, **(out or {})})
+            if out is None or not _are_same_tensors(new_state, out):
+                return new_state
+            if in_place and not flat.is_cpu:
+                self._bound = dict(out), unused
+            return out
         finally:
-            for optimizer, _ in self._shares:
-                optimizer.state.clear()
+            if self._bound is None:
+                self.unbind()
             for parameter in parameters.values():
                 parameter.grad = None
-        if out is not None and new_state.keys() == out.keys() and all(new_state[n] is out[n] for n in out):
-            return out
-        return new_state
+
+    def unbind(self) -> None:
+        """Let go of the latest state, so that its memory can be freed."""
+        self._bound = None
+        for optimizer, _ in self._shares:
+            optimizer.state.clear()
+
+    def _is_bound_to(self, state: Tensors, unused: frozenset[int]) -> bool:
+        return self._bound is not None and self._bound[1] == unused and _are_same_tensors(self._bound[0], state)
 
     def _step_custom(
         self,
@@ -315,6 +339,10 @@ class Stepper:
             for name, part in export_optimizer_state(optimizer, parameters, to_cpu=False).items():
                 parts.setdefault(name, []).append(part)
         return {name: _join_portions(values, out.get(name) if out else None) for name, values in parts.items()}
+
+
+def _are_same_tensors(first: Tensors, other: Tensors) -> bool:
+    return first.keys() == other.keys() and all(first[name] is other[name] for name in first)
 
 
 def _is_view_at(parameter: Tensor, flat: Tensor, start: int) -> bool:

@@ -76,7 +76,7 @@ from ripieno.trainers.operations.all_reduce_replica import Replica, StepParams, 
 from ripieno.trainers.operations.batch_gradient import GradientParams
 from ripieno.trainers.operations.gradient_for_all_reduce import stream_gradient
 from ripieno.trainers.operations.single_worker_steps import SingleWorkerSteps
-from ripieno.trainers.optimizing.functional_optimizer import is_elementwise
+from ripieno.trainers.optimizing.functional_optimizer import Stepper, is_elementwise
 from ripieno.trainers.optimizing.optimizer_construction import is_custom
 from ripieno.trainers.tasks.sample_order import has_custom_order
 from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
@@ -123,6 +123,7 @@ class Member:
         self._execute, self._slow_factor, self._extra_s = execute, slow_factor, extra_s
         self._replica: Replica | None = None
         self._version = -1
+        self._stepper: Stepper | None = None  # of the latest step
         self._frozen: Tensors = {}  # frozen weights of the latest replica, kept so that no peer sends them again
         self._mean: MeanGradient | None = None
         self._mean_buffer: torch.Tensor | None = None  # reused for the next mean, to keep glibc's heap from growing
@@ -547,6 +548,8 @@ class Member:
     def _replace_replica(self, replica: Replica | None, version: int) -> None:
         gradients, self._gradients, self._mean = self._gradients, {}, None
         self._replica, self._version = replica, version
+        if replica is None and self._stepper is not None:
+            self._stepper.unbind()
         for gradient in list(gradients.values()):
             gradient.dropped = True
 
@@ -697,7 +700,7 @@ class Member:
             del self._inner[ref]
         try:
             request = msgspec.convert(params, StepParams)
-            stepper = self._context.stepper(request.model, request.optimizer)
+            stepper = self._stepper = self._context.stepper(request.model, request.optimizer)
             with self._take_model() if self._has_hook else nullcontext():
                 metrics = replica.step(mean, request, stepper, self._context)
                 self._stepped = None if self._stream is None else self._stream.record_event()
