@@ -11,8 +11,10 @@ import pytest
 import torch
 from safetensors.torch import save_file
 from torch import nn
+from torch.jit._script import script as script_module  # torch 2.16 no longer exports it
 
 from ripieno.orchestrator.runtime.models.model_reference_resolution import SourceMissing, find_models
+from ripieno.trainers.merging.io.safe_unpickling import Placeholder, load_tensors_only
 from ripieno.trainers.weights.wrapper_prefixes import match_wrapped_names
 
 STATE = {"a.weight": torch.arange(12.0).view(3, 4)[1:].T, "b": torch.ones(2).bfloat16(), "count": torch.tensor(3)}
@@ -66,6 +68,24 @@ def test_the_only_state_dict_is_found(tmp_path, save, content):
 def test_the_format_of_old_torch_versions_is_read(tmp_path):
     torch.save(STATE, tmp_path / "old.pt", _use_new_zipfile_serialization=False)
     assert_reads(tmp_path / "old.pt")
+
+
+def test_an_old_file_keeps_empty_and_shared_tensors_and_runs_no_code(tmp_path):
+    shared = torch.arange(6.0)
+    state = {"empty": torch.ones(0), "head": shared[:2], "tail": shared[2:], "flags": torch.tensor([True, False])}
+    content = {"state_dict": state, "layer": nn.ReLU(), **EXTRAS}
+    torch.save(content, tmp_path / "old.pt", _use_new_zipfile_serialization=False)
+    loaded = load_tensors_only(tmp_path / "old.pt")
+    torch.testing.assert_close(loaded["state_dict"], state, rtol=0, atol=0)
+    assert isinstance(loaded["layer"], Placeholder)
+
+
+@pytest.mark.parametrize("lost_bytes", [1, 3000])
+def test_a_truncated_old_file_is_refused(tmp_path, lost_bytes):
+    torch.save({"weight": torch.ones(1000)}, file := tmp_path / "old.pt", _use_new_zipfile_serialization=False)
+    file.write_bytes(file.read_bytes()[:-lost_bytes])
+    with pytest.raises(pickle.UnpicklingError):
+        load_tensors_only(file)
 
 
 def test_several_state_dicts_are_listed_and_chosen_by_name(tmp_path):
@@ -125,7 +145,7 @@ def test_an_unreadable_model_is_not_passed_over(tmp_path, save, model):
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 def test_torchscript_is_refused_by_name(tmp_path):
-    torch.jit.script(nn.Linear(2, 2)).save(tmp_path / "last.pt")
+    script_module(nn.Linear(2, 2)).save(tmp_path / "last.pt")
     with pytest.raises(SourceMissing, match=r"(?i)cannot be read.*torchscript"):
         assert_reads(tmp_path)
 
