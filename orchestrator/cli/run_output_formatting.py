@@ -240,10 +240,10 @@ def render_run(
     run: Run, extra_rows: Iterable[tuple[str, str]] = (), commands: Sequence[tuple[str, str]] | None = None
 ) -> RenderableType:
     """Render the details of one run. `extra_rows` and `commands` are as in `render_outcome`."""
-    from ripieno.orchestrator.runs.spec_summary import describe_stored_spec
+    from ripieno.orchestrator.runs.spec_summary import describe_replay, describe_stored_spec
 
     started = datetime.fromtimestamp(run.started_s).strftime("%Y-%m-%d %H:%M:%S")
-    rows = [*extra_rows, ("started", started), *describe_stored_spec(run.spec)]
+    rows = [*extra_rows, ("started", started), *describe_stored_spec(run.spec), *describe_replay(run.spec)]
     rows.extend(("damaged", problem) for problem in run.problems)
     if run.failure and not (run.outcome and run.outcome.reason):
         rows.insert(0, ("why", run.failure))

@@ -44,13 +44,21 @@ def describe_stored_spec(spec: Mapping[str, Any]) -> list[tuple[str, str]]:
     """Describe a stored spec as (label, text) rows; only its task if it is damaged or from a newer release."""
     try:
         parsed = parse_stored(spec)
-        rows = get_verb(parsed).describe(parsed)
-        if not parsed.task:
-            return [*rows]
-        offer = "decisions and bit-identical weights" if parsed.exact else "decisions only"
-        return [("task", parsed.task), *rows, ("replayable", offer)]
+        task = [("task", parsed.task)] if parsed.task else []
+        return [*task, *get_verb(parsed).describe(parsed)]
     except ValueError:
         return [("task", str(spec.get("task", "?")))]
+
+
+def describe_replay(spec: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Return a row that says what a replay of a Task's run verifies; none for other runs or an unreadable spec."""
+    try:
+        first = parse_stored(spec)
+        stages = [first, *(extract_stage(first, number) for number in range(1, len(first.then) + 1))]
+    except ValueError:
+        return []
+    offer = "decisions and bit-identical weights" if all(stage.exact for stage in stages) else "decisions only"
+    return [("replayable", offer)] if first.task else []
 
 
 def describe_stored_method(spec: Mapping[str, Any], outcome: Outcome) -> str:
