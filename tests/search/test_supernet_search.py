@@ -10,6 +10,7 @@ import torch
 import yaml
 from safetensors.torch import load_file
 from torch import nn
+from torch.jit._script import script as script_module  # torch 2.16 no longer exports it
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
@@ -273,7 +274,7 @@ def test_short_runs_replace_a_default_supernet_that_lacks_a_layer(tmp_path):
 
 
 def test_a_scripted_model_trains_the_shared_weights():
-    supernet, inputs = Supernet(lambda _: torch.jit.script(nn.Linear(2, 1)), [{}]), torch.tensor([3.0, 4.0])
+    supernet, inputs = Supernet(lambda _: script_module(nn.Linear(2, 1)), [{}]), torch.tensor([3.0, 4.0])
     supernet.bind()(inputs).backward()
     assert torch.equal(supernet.get_parameter("weight").grad, inputs[None])
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 import torch
 from torch import nn
+from torch.jit._script import script as script_module  # torch 2.16 no longer exports it
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import default_collate
 
@@ -119,7 +120,7 @@ def test_the_clipped_sum_equals_a_plain_loops(case):
 
 
 def test_a_scripted_model_gives_the_same_sum_and_keeps_its_parameters():
-    case = replace(MLP, make=lambda: torch.jit.script(nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 3))))
+    case = replace(MLP, make=lambda: script_module(nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 3))))
     require_plain_sum(context := Context(CaseTask(case), 0))
     torch.testing.assert_close(context.model({}).weights(), context.new_model({}).weights())
 

@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 import torch
 from torch import nn
+from torch.jit._script import script as script_module  # torch 2.16 no longer exports it
 from torch.nn.utils.parametrizations import weight_norm
 
 import ripieno
@@ -131,7 +132,7 @@ def test_a_gradient_reaches_the_first_rows_of_each_gate():
     [
         (lambda width: weight_norm(nn.LSTM(3, width), "weight_hh_l0"), True),
         (lambda width: nn.utils.spectral_norm(nn.Conv1d(width, width, 3, groups=2)), True),
-        (lambda width: torch.jit.script(nn.GRUCell(3, width)), True),
+        (lambda width: script_module(nn.GRUCell(3, width)), True),
         (lambda width: weight_norm(nn.LSTM(3, 8), "weight_hh_l0"), False),
         (lambda width: weight_norm(nn.Linear(3, width)), False),
         (lambda width: nn.TransformerEncoderLayer(width, 2), False),

@@ -122,7 +122,7 @@ def test_a_finished_schedule_keeps_its_last_value() -> None:
     [
         (ONE_CYCLE, 11, "10 steps.* 11;"),
         ({**ONE_CYCLE, "total_steps": MAX_CHECKED_STEPS + 1}, MAX_CHECKED_STEPS + 2, "ends after 10,001 steps"),
-        ({"name": "StepLR", "step_size": 0}, 1, "ZeroDivisionError"),
+        ({"name": "StepLR", "step_size": 0}, 1, "ZeroDivisionError|step_size"),
         ({"name": "CosineAnnealingLR", "T_max": 0}, 1, "step.. failed"),
         ({"name": "ExponentialLR", "gamma": 1e60}, 9, "inf after 6 steps"),
     ],

@@ -42,11 +42,11 @@ def test_bfloat16_rounds_to_nearest_with_ties_to_even(code: int, share: float, o
     assert bits(round_to_dtype(torch.tensor([sign * wide], dtype=torch.float64).abs(), torch.bfloat16)) == [expected]
 
 
-def test_torch_alone_would_round_twice() -> None:
+def test_going_through_float32_would_round_twice() -> None:
     """Just above the midpoint the upper neighbor is nearest, but rounding through float32 makes it a tie."""
     wide = torch.full((CHUNK + 3,), 1 + 2.0**-8 + 2.0**-40, dtype=torch.float64)
     assert round_to_dtype(wide, torch.bfloat16).tolist() == [1 + 2.0**-7] * len(wide)
-    assert wide.bfloat16().tolist() == [1.0] * len(wide)
+    assert wide.float().bfloat16().tolist() == [1.0] * len(wide)
 
 
 @given(st.lists(st.integers(0, 0x7F00), min_size=2, max_size=5))

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.jit._script import script as script_module  # torch 2.16 no longer exports it
 from torch.nn.functional import linear
 
 from tests.trainers.zoo.model_case import CLASSES, Batch, ModelCase, labeled
@@ -192,7 +193,7 @@ class Shared(nn.Module):
 def scripted() -> nn.Module:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        module: nn.Module = torch.jit.script(nn.Sequential(nn.Linear(6, 5), nn.BatchNorm1d(5), nn.Linear(5, CLASSES)))
+        module: nn.Module = script_module(nn.Sequential(nn.Linear(6, 5), nn.BatchNorm1d(5), nn.Linear(5, CLASSES)))
     return module
 
 
