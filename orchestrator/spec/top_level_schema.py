@@ -245,10 +245,9 @@ class Spec(OneVerb):
     )
     deterministic: Literal["auto", "strict", "warn", "off"] = Field(
         default="auto",
-        description="whether to use torch's deterministic algorithms. `auto` uses them on CPUs but not on GPUs, and "
-        "refuses no operation. `strict` uses them everywhere and refuses an operation that has none, `warn` logs a "
-        "warning for it, and `off` uses none. `ripieno replay` verifies the weights with `strict`, and with `auto` "
-        "on CPUs",
+        description="where to use torch's deterministic algorithms: `auto` on CPUs, `off` nowhere, and the others "
+        "everywhere. If an operation has none, `strict` refuses it and `warn` warns. A replay verifies no weights with "
+        "`warn` or `off`",
     )
     evaluation_batch_size: int = Field(
         default=250, ge=1, le=1000, description="batch size for evaluation. A batch that does not fit is divided"
