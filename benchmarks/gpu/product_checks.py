@@ -64,7 +64,7 @@ def learn(project: Project, spec: Mapping[str, Any], processes: int = 1) -> dict
 
 def check_training(task: type[tasks.Classifier], project: Project, gpu: float = 1, **keys: Any) -> str:
     """The model must learn, and its file must give the reported accuracy in plain PyTorch on the CPU."""
-    section = TRAIN | keys
+    section: dict[str, Any] = TRAIN | keys
     outcome = learn(project, make_spec(task, gpu, train=section), section["workers"])
     reported = outcome["metrics"]["test_accuracy"]
     model = task().model().eval()

@@ -54,7 +54,7 @@ class SleepingMlp(nn.Module):
         layer_s = self.compute_s * _read_slowdown() / LAYERS if self.training else 0.0
         hidden = self.stem(inputs)
         for layer in self.layers:
-            hidden = hidden + _Sleep.apply(layer(hidden), layer_s).tanh()  # type: ignore[no-untyped-call]
+            hidden = hidden + _Sleep.apply(layer(hidden), layer_s).tanh()
         logits: Tensor = self.head(hidden)
         return logits
 

@@ -273,7 +273,7 @@ class Spec(OneVerb):
     )
     cache_frozen: bool | Literal["auto"] = Field(
         default="auto",
-        description="compute leading frozen blocks once per sample. `auto`: only if faster",
+        description="compute leading frozen blocks once per sample. `auto`: on CPUs, if faster",
     )
     cache_frozen_gb: float = Field(default=4.0, gt=0, le=1e6, description="that cache's size in each host's TMPDIR")
     profile: Annotated[Profile | None, BeforeValidator(read_switch)] = Field(

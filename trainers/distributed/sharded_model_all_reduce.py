@@ -147,6 +147,7 @@ class ShardedReplica:
 
     def _load(self, inputs: Inputs, params: Any, context: Context) -> Outputs:
         self._replica, self._frozen = None, {}
+        self._steppers.clear()  # it keeps the previous replica's state
         shards = [inputs[f"{SHARD}{number}"] for number in range(sum(name.startswith(SHARD) for name in inputs))]
         frozen = select_frozen_overrides(inputs.get("weights", {}))
         view = self._view(params, context, frozen)
@@ -161,6 +162,7 @@ class ShardedReplica:
         else:
             self._frozen = self._replica.frozen if self._replica else self._frozen
             self._replica, self._gradients = None, {}
+            self._steppers.clear()
             receive = partial(Replica.receive, rank=params["from"], frozen=self._frozen)
             self._replica = self._block_on(receive, params, context)
         return {}, {}

@@ -1,4 +1,4 @@
-"""A process group that can be abandoned: NCCL between GPUs, and otherwise gloo. The only module that tells them apart."""
+"""A process group that can be abandoned: NCCL between GPUs, else gloo. The only module that tells them apart."""
 
 from __future__ import annotations
 

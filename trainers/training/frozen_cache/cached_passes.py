@@ -100,6 +100,8 @@ class FrozenCache:
         options = context.task._compute.frozen_cache
         if options is None or context.ranks or isinstance(model, Supernet):
             return False
+        if context.device.type != "cpu" and not options.is_forced:
+            return False  # finding a sample's outputs waits for the GPU twice, and moves them across the bus
         frozen = sum(parameter.numel() for parameter in model.parameters() if not parameter.requires_grad)
         return frozen >= (1 if options.is_forced else MIN_FROZEN_PARAMETERS)
 
