@@ -245,10 +245,9 @@ class Spec(OneVerb):
     )
     deterministic: Literal["auto", "strict", "warn", "off"] = Field(
         default="auto",
-        description="whether to use torch's deterministic algorithms. `auto` uses them on CPUs but not on GPUs, and "
-        "refuses no operation. `strict` uses them everywhere and refuses an operation that has none, `warn` logs a "
-        "warning for it, and `off` uses none. `ripieno replay` verifies the weights with `strict`, and with `auto` "
-        "on CPUs",
+        description="where to use torch's deterministic algorithms: `auto` on CPUs, `off` nowhere, and the others "
+        "everywhere. If an operation has none, `strict` refuses it and `warn` warns. A replay verifies no weights with "
+        "`warn` or `off`",
     )
     evaluation_batch_size: int = Field(
         default=250, ge=1, le=1000, description="batch size for evaluation. A batch that does not fit is divided"
@@ -274,7 +273,7 @@ class Spec(OneVerb):
     )
     cache_frozen: bool | Literal["auto"] = Field(
         default="auto",
-        description="compute leading frozen blocks once per sample. `auto`: only if faster",
+        description="compute leading frozen blocks once per sample. `auto`: on CPUs, if faster",
     )
     cache_frozen_gb: float = Field(default=4.0, gt=0, le=1e6, description="that cache's size in each host's TMPDIR")
     profile: Annotated[Profile | None, BeforeValidator(read_switch)] = Field(
