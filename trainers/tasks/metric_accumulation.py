@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from ripieno.trainers.errors import MetricsInvalid
-from ripieno.trainers.tasks.metrics import Each, Total, Weighted, check_weight
+from ripieno.trainers.tasks.metrics import Each, Total, Weighted, check_weight, read_metrics
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 
@@ -74,7 +74,7 @@ class MetricState:
         if not isinstance(metrics, Mapping):
             raise MetricsInvalid(METRICS, f"{_format_value(metrics)}; it must return a mapping from names to metrics")
         self.samples += samples
-        for key, metric in metrics.items():
+        for key, metric in read_metrics(metrics).items():
             name = _check_name(METRICS, key)
             if metric is None:  # no value for this batch
                 self._add_mean(name, 0.0, 0.0)

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from ripieno.trainers.errors import MetricsInvalid
+from ripieno.trainers.tensors.device_transfer import read_scalars
 
 INTEGER_DTYPES = frozenset((torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64))
 
@@ -116,9 +117,25 @@ def count_tokens(batch: Any) -> int:
     return batch.numel() if mask is None else int(torch.count_nonzero(mask))
 
 
-def make_mean(mean: Tensor | float, weight: int, samples: int) -> MetricValue:
-    """Return a plain number if the weight equals the sample count, and a `Weighted` otherwise."""
-    return float(mean) if weight == samples else Weighted(mean, weight)
+def read_metrics(metrics: Mapping[Any, Any]) -> Mapping[Any, Any]:
+    """Return the metrics with floats in place of the means and weights that are on a device, after one wait for all."""
+    parts = {name: list(metric) if isinstance(metric, Weighted) else [metric] for name, metric in metrics.items()}
+    unread = {(name, at): part for name in parts for at, part in enumerate(parts[name]) if _is_unread(part)}
+    if not unread:
+        return metrics
+    for (name, at), number in read_scalars(unread).items():
+        parts[name][at] = number
+    return {name: Weighted(*own) if isinstance(metrics[name], Weighted) else own[0] for name, own in parts.items()}
+
+
+def _is_unread(value: object) -> bool:
+    return isinstance(value, Tensor) and not value.is_cpu and value.numel() == 1 and not value.is_complex()
+
+
+def simplify_mean(metric: Weighted, samples: int) -> MetricValue:
+    """Return a plain number if the weight, which is a count, equals the sample count."""
+    mean, count = float(metric.mean), int(metric.weight)
+    return mean if count == samples else Weighted(mean, count)
 
 
 def compute_accuracy(outputs: Any, targets: Any) -> MetricValue:
@@ -127,14 +144,19 @@ def compute_accuracy(outputs: Any, targets: Any) -> MetricValue:
     Returns None unless the outputs are scores [B, classes, …] of at least two classes and the targets are indices [B,
     …].
     """
+    accuracy = start_accuracy(outputs, targets)
+    return None if accuracy is None else simplify_mean(read_metrics({"": accuracy})[""], len(targets))
+
+
+def start_accuracy(outputs: Any, targets: Any) -> Weighted | None:
+    """Return `compute_accuracy` with its count of targets, without waiting for the device."""
     if not (isinstance(outputs, Tensor) and isinstance(targets, Tensor) and targets.dtype in INTEGER_DTYPES):
         return None
     if outputs.dim() < 2 or outputs.shape[1] < 2 or targets.shape != outputs.shape[:1] + outputs.shape[2:]:
         return None
-    right = (outputs.argmax(dim=1) == targets).double()
-    counted = int(torch.count_nonzero((targets >= 0) & (targets < outputs.shape[1])))
-    mean = right.mean() if counted == targets.numel() else right.sum() / counted
-    return make_mean(mean, counted, len(targets))
+    right = (outputs.argmax(dim=1) == targets).sum(dtype=torch.float64)
+    counted = ((targets >= 0) & (targets < outputs.shape[1])).sum()
+    return Weighted(right / counted, counted)
 
 
 def compute_pinball_loss(outputs: Tensor, targets: Tensor, levels: Sequence[float]) -> Tensor:
@@ -153,13 +175,13 @@ def compute_pinball_loss(outputs: Tensor, targets: Tensor, levels: Sequence[floa
     return torch.maximum(quantiles * errors, (quantiles - 1) * errors).mean()
 
 
-def compute_coverage(outputs: Tensor, targets: Tensor, levels: Sequence[float]) -> float:
+def compute_coverage(outputs: Tensor, targets: Tensor, levels: Sequence[float]) -> Tensor:
     """Return the fraction of targets between the first and the last predicted quantile, inclusive.
 
     For a calibrated model this is the last level minus the first. The arguments are those of `compute_pinball_loss`.
     """
     observed = _check_targets(outputs, targets, levels)[:, 0]
-    return float(((outputs[:, 0] <= observed) & (observed <= outputs[:, -1])).double().mean())
+    return ((outputs[:, 0] <= observed) & (observed <= outputs[:, -1])).double().mean()
 
 
 def _check_targets(outputs: Tensor, targets: Tensor, levels: Sequence[float]) -> Tensor:

@@ -22,13 +22,14 @@ from ripieno.trainers.tasks.example_model_inputs import Call, record_call, recor
 from ripieno.trainers.tasks.metrics import (
     MetricValue,
     Weighted,
-    compute_accuracy,
     compute_coverage,
     compute_cross_entropy,
     compute_pinball_loss,
     count_cross_entropy_targets,
     count_tokens,
-    make_mean,
+    read_metrics,
+    simplify_mean,
+    start_accuracy,
 )
 from ripieno.trainers.tasks.model_outputs import get_class_scores
 from ripieno.trainers.tasks.output_kinds import find_output_kind
@@ -241,19 +242,29 @@ class Task(ABC):
             Metrics by name. A number is a mean over the samples and a `Weighted` is a mean with its own weight; both
             are averaged exactly over the split. A `Total` or an `Each` is passed to `summary`.
         """
-        if type(self).loss is Task.loss and not self.quantiles:
+        is_cross_entropy = type(self).loss is Task.loss and not self.quantiles
+        loss: Tensor | Weighted
+        if is_cross_entropy:
             inputs, targets = batch
             outputs = get_class_scores(model(inputs))
-            weight = int(count_cross_entropy_targets(targets, len(targets)))
-            loss = make_mean(compute_cross_entropy(outputs, targets), weight, len(targets))
+            loss = Weighted(compute_cross_entropy(outputs, targets), count_cross_entropy_targets(targets, len(targets)))
         else:
-            result = self.loss(model, batch)
-            loss = result if isinstance(result, Weighted) else result.item()
+            loss = self.loss(model, batch)
             outputs, targets = _predict_pair(model, batch)
+        metrics: dict[str, Any] = {"loss": loss}
         if self.quantiles and outputs is not None:
-            return {"loss": loss, "coverage": compute_coverage(outputs, targets, self.quantiles)}
-        accuracy = compute_accuracy(outputs, targets)
-        return {"loss": loss} if accuracy is None else {"accuracy": accuracy, "loss": loss}
+            metrics["coverage"] = compute_coverage(outputs, targets, self.quantiles)
+        elif (accuracy := start_accuracy(outputs, targets)) is not None:
+            metrics = {"accuracy": accuracy, **metrics}
+
+        # All kernels are queued before the first number is read, so a batch waits for the device once.
+        metrics = dict(read_metrics(metrics))
+        for name, metric in metrics.items():
+            if isinstance(metric, Tensor):
+                metrics[name] = metric.item()
+            elif name == "accuracy" or is_cross_entropy:
+                metrics[name] = simplify_mean(metric, len(targets))
+        return metrics
 
     def select_batch_targets(self, batch: Any) -> Any:
         """Return the targets of a batch, for ensembles, `merge.negative_flips` and the default `predict`.
