@@ -3,18 +3,24 @@
 import gc
 import os
 from functools import partial
+from itertools import count, islice
+from math import ceil
 
 import msgspec
 import pytest
 import torch
+from torch.utils.data import DataLoader
 
+from ripieno._shared.pass_sizes import read_pass_sizes
 from ripieno.cluster.forkserver import ForkServer
+from ripieno.orchestrator.engine.core.messages import Work
+from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.runs.lifecycle.run_lifecycle import start
-from ripieno.orchestrator.runtime.workers.work_item_execution import run_operation
+from ripieno.orchestrator.runtime.workers.work_item_execution import make_executor, run_operation
 from ripieno.orchestrator.runtime.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.spec import Spec
 from ripieno.testing.local_launcher import LocalProcesses
-from ripieno.trainers import Context, Weighted, fingerprint
+from ripieno.trainers import Context, Split, Weighted, fingerprint
 from ripieno.trainers.errors import ModelChanged, NonFinite
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.gradient_averaging import average
@@ -309,3 +315,98 @@ def test_a_round_of_twenty_clients_moves_a_quarter_of_a_model_for_each(tmp_path,
     section = {"clients": 40, "clients_per_round": 20, "rounds": 4, "model": WIDE, "local": {"steps": 1}, **rule}
     used = measure_periods(tmp_path, "federate", section, period=20)
     assert used.to_device_bytes + used.to_host_bytes <= 0.25 * 20 * WIDE_BYTES
+
+
+def test_a_trial_that_continues_on_its_worker_uploads_only_its_batches(tmp_path):
+    section = {"method": "grid", "space": {"optimizer.lr": {"choice": [0.001]}}, "epochs": 4, "model": WIDE}
+    section |= {"batch_size": 200, "optimizer": ADAMW, "confirm": None}
+    used = measure_periods(tmp_path, "search", section, period=ceil(len(Layers().data(Split.TRAIN)) / 200))
+    samples = sum(len(Layers().data(split)) for split in (Split.TRAIN, Split.VALIDATION))
+    assert used.to_device_bytes <= samples * BATCH_BYTES / BATCH
+    assert used.to_host_bytes <= 3.02 * WIDE_BYTES  # the weights and Adam's moments, from which a run resumes
+
+
+class Segments:
+    """The segments of trials, as a worker runs them. Each has 3 steps."""
+
+    def __init__(self, model, optimizer=ADAMW):
+        self.model, self.optimizer = model, optimizer
+        self.values, self.ids, self.outputs = MemoryValues(), count(), {}
+
+    def start_worker(self, device):
+        return make_executor(self.values, Context(Layers(), 0, device))
+
+    def run(self, execute, number, segment):
+        params = make_work("trial", self.model, 3 * segment + 3) | {"optimizer": self.optimizer, "validation": 100}
+        params |= {"number": number, "start": segment / 10}
+        inputs = self.outputs.get((number, segment - 1), {})
+        self.outputs[number, segment], metrics = execute(Work(next(self.ids), 0, "trial", inputs, params))
+        return {name: self.values.get(ref) for name, ref in self.outputs[number, segment].items()}, metrics
+
+
+@pytest.mark.parametrize(
+    "optimizer",
+    [
+        ADAMW,
+        {"name": "sgd", "lr": 0.1, "momentum": 0.9},
+        {"name": "nadam"},
+        {"name": "torch.optim:RMSprop", "lr": 0.01},
+    ],
+)
+def test_a_trial_gives_the_values_of_new_workers_whether_it_continues_moves_repeats_or_takes_turns(optimizer):
+    model = {"depth": 3, "frozen": 1, "norm": True}
+    expected, found = Segments(model, optimizer), Segments(model, optimizer)
+    workers = [found.start_worker(standin.get_device()) for _ in range(2)]
+    for worker, *step in [(0, 0, 0), (0, 0, 1), (0, 0, 1), (1, 0, 2), (0, 1, 0), (0, 0, 3), (0, 1, 1), (0, 1, 2)]:
+        new_worker = expected.start_worker(standin.get_device())
+        require_same_outputs(found.run(workers[worker], *step), expected.run(new_worker, *step))
+
+
+def test_trials_take_the_memory_of_one_plain_loop():
+    device = standin.get_device()
+    with standin.measure() as plain:
+        model = Layers().model(**WIDE).to(device)
+        optimizer = torch.optim.AdamW(model.parameters())
+        for inputs, targets in islice(DataLoader(Layers().data(Split.TRAIN), BATCH), 2):
+            torch.nn.functional.cross_entropy(model(inputs.to(device)), targets.to(device)).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    del model, optimizer
+    gc.collect()
+    segments = Segments(WIDE)
+    execute = segments.start_worker(device)
+    with standin.measure() as used:
+        for step in [(0, 0), (0, 1), (1, 0), (2, 0), (0, 2), (1, 1), (1, 2)]:
+            segments.run(execute, *step)
+    assert used.peak_bytes <= 1.1 * plain.peak_bytes
+
+
+def test_other_work_gets_the_memory_that_a_trial_has_kept():
+    segments = Segments(WIDE)
+    execute = segments.start_worker(standin.get_device())
+    segments.run(execute, 0, 0)
+    expected = segments.run(execute, 0, 1)
+    segments.run(execute, 0, 0)
+    standin.state.memory_fraction = (standin.state.allocated_bytes + 1000) / (80 << 30)
+    params = {"model": WIDE, "split": "validation", "start": 0, "count": 100}
+    _, metrics = execute(Work(100, 0, "evaluate", {"weights": segments.outputs[0, 1]["weights"]}, params))
+    assert not read_pass_sizes(metrics)
+    standin.state.memory_fraction = 1.0
+    require_same_outputs(segments.run(execute, 0, 1), expected)
+
+
+class TensorMetrics(Layers):
+    def metrics(self, model, batch):
+        outputs = model(batch[0])
+        return {"top": outputs.max(), "low": Weighted(outputs.min(), (batch[1] < 5).sum()), "none": None}
+
+
+@pytest.mark.parametrize("task", [Layers, PartlyLabeled, TensorMetrics])
+def test_an_evaluation_waits_once_for_each_batch(task):
+    weights, _, on_cpu, on_device = prepare({}, task)
+    params = {"model": {}, "split": "train", "start": 0, "count": 4 * on_device.evaluation_batch}
+    for _ in range(2):
+        with standin.measure() as used:
+            found = run_operation("evaluate", {"weights": weights}, params, on_device)
+    require_same_outputs(found, run_operation("evaluate", {"weights": weights}, params, on_cpu))
+    assert used.syncs <= 4

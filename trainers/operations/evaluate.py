@@ -89,7 +89,7 @@ def validate_weights(
     If `Task.summary` fails on a subset, for example because a class is missing, only the means are returned. For
     `metric`, see `MetricState.compute_metrics`.
     """
-    model.load(weights)
+    model.load(weights, is_watched=False)
     return compute_validation_metrics(collect_metrics(model, Split.VALIDATION, samples, context), context, metric)
 
 

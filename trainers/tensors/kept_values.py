@@ -114,6 +114,12 @@ class KeptValues:
             self._values[role] = on_host.key, on_device
         return on_host
 
+    def take(self, role: str, value: Tensors) -> Tensors:
+        """Do as `find`, for a caller that modifies the tensors on the device. The role has no value afterwards."""
+        found = self.find(role, value)
+        self.drop(role)
+        return found
+
     def drop(self, role: str) -> None:
         self._values.pop(role, None)
 

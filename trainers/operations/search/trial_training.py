@@ -8,18 +8,26 @@ from typing import Any, Literal
 
 import msgspec
 import torch
+from torch import optim
 
 from ripieno.trainers.hooks.step_hooks import LoopHooks, initialize_weights, strip_memory
+from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.evaluate import validate_weights
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.operations.search.supernet_transfer import inherit_from_supernet
 from ripieno.trainers.optimizing.lr_schedules import Scheduled, resolve_percentages
-from ripieno.trainers.optimizing.optimizer_construction import export_optimizer_state, load_optimizer_state
+from ripieno.trainers.optimizing.optimizer_construction import (
+    export_optimizer_state,
+    load_optimizer_state,
+    parse_state_name,
+)
+from ripieno.trainers.optimizing.optimizer_state_serialization import has_baseline
 from ripieno.trainers.optimizing.task_optimizer import resolve_optimizer
 from ripieno.trainers.rng_seeding import derive_seed
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.deterministic_sums import squared_norm
 from ripieno.trainers.tensors.device_transfer import copy_to_host, read_scalars
+from ripieno.trainers.tensors.kept_values import download_joined
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.batch_sequence import BatchSequence
 from ripieno.trainers.training.epoch_batches import count_blocks, count_kept_samples
@@ -90,6 +98,7 @@ def run_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
     """Train one segment, and output "weights" and "optimizer".
 
     The inputs "weights" and "optimizer" continue the previous segment. "weights" alone sets the initial weights.
+    If this worker ran that segment last, they are still on its GPU.
 
     Metrics: train_loss (the segment's mean), samples, diverged and validation_<name>.
 
@@ -118,6 +127,9 @@ def count_steps(epochs: float, per_epoch: int) -> int:
 def _run_segment(request: TrialParams, inputs: Mapping[str, Tensors], context: Context) -> Outputs:
     samples = {split: context.samples(split) for split in (Split.TRAIN, Split.VALIDATION)}
     seeded = request.seed_context(context)
+    if not request.start:  # what the previous trial has left must not take memory beside this one
+        context.kept.drop("weights")
+        context.kept.drop("optimizer")
     if request.supernet is not None and not request.start:
         inputs = inherit_from_supernet(request.supernet, request.model, request.optimizer, inputs, context)
     if request.start_model not in (None, request.model):
@@ -125,10 +137,10 @@ def _run_segment(request: TrialParams, inputs: Mapping[str, Tensors], context: C
     model = seeded.model(request.model)
     settings = resolve_optimizer(context.task, model.module, request.optimizer)
     request = msgspec.structs.replace(request, optimizer=dict(settings))
-    model.load(inputs["weights"] if "weights" in inputs else make_initial_weights(request, context))
-    parameters = model.trained
+    first = inputs["weights"] if "weights" in inputs else make_initial_weights(request, context)
+    model.load(context.kept.take("weights", first), is_watched=False)
     optimizer = model.optimizer(request.optimizer)
-    load_optimizer_state(optimizer, parameters, strip_memory(inputs.get("optimizer", {})))
+    _load_state(optimizer, model, context.kept.take("optimizer", inputs.get("optimizer", {})))
     hooks = LoopHooks(model, seeded, inputs.get("optimizer", {}), local=False)
     step = TrainingStep(model, request, seeded, optimizer, hooks)
     seen = train_segment(step, request, inputs.get("optimizer", {}))
@@ -144,9 +156,26 @@ def _run_segment(request: TrialParams, inputs: Mapping[str, Tensors], context: C
         return {}, metrics
     metrics |= {**measure_costs(request.costs, model.module, seeded), **read_scalars(hooks.metrics)}
     if request.last:
-        return {"weights": copy_to_host(weights)}, metrics
-    state = export_optimizer_state(optimizer, parameters) | copy_to_host(step.export_state())
-    return {"weights": copy_to_host(weights), "optimizer": state}, metrics
+        return {"weights": download_joined(weights)}, metrics
+    # The host needs both even if the trial goes on here: the next segment overwrites the state on the device, and a
+    # snapshot or the loss of this worker may come at any time.
+    state = export_optimizer_state(optimizer, model.trained, to_cpu=has_baseline(optimizer))
+    # Where a counter belongs depends on the optimizer's options, which the next segment may change.
+    state |= download_joined({name: tensor for name, tensor in state.items() if not tensor.dim()})
+    state |= copy_to_host(step.export_state())
+    outputs = {"weights": weights, "optimizer": state}
+    return {role: context.kept.download(role, value) for role, value in outputs.items()}, metrics
+
+
+def _load_state(optimizer: optim.Optimizer, model: FlatModel, state: Tensors) -> None:
+    """Do as `load_optimizer_state`. Tensors that were kept on the device are not copied, which would double them."""
+    state = strip_memory(state)
+    parameters = model.trained
+    load_optimizer_state(optimizer, parameters, {name: tensor for name, tensor in state.items() if tensor.is_cpu})
+    for name, tensor in state.items():
+        if not tensor.is_cpu:
+            number, key = parse_state_name(name)
+            optimizer.state[parameters[number]][key] = tensor.contiguous()
 
 
 def compute_segment_metrics(
