@@ -8,10 +8,11 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from ripieno import get_federated_client
-from ripieno.orchestrator.engine.core.messages import AGGREGATOR, ON_HOST, Result
+from ripieno.orchestrator.engine.core.messages import AGGREGATOR, ON_HOST, Assignment, Result
 from ripieno.orchestrator.engine.tensor_store.garbage_collection_roots import make_reproducible
 from ripieno.orchestrator.engine.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.engine.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.engine.worker_pools.pending_request_timeouts import OutstandingAssignments
 from ripieno.orchestrator.runs.state_machine_factory import build_core
 from ripieno.orchestrator.runtime.workers.work_item_execution import make_executor
 from ripieno.orchestrator.spec import Spec
@@ -63,20 +64,19 @@ class Run:
             self.rows += [row.metrics for row in actions.rows if "round" in row.metrics]
             for failure in filter(None, (one.result.failure for one in actions.completed)):
                 raise AssertionError(f"{failure.message}\n{failure.traceback}")
-        self.ref = core.strategy.model.weights
-        self.weights = dict(self.values.get(self.ref))
+        self.weights = dict(self.values.get(core.strategy.model.weights))
         del self.execute
 
     def replace_worker(self):
         self.execute = make_executor(self.values, Context(self.task(), 0, self.device))
 
-    def replay(self):
-        """Return the weights after a new worker has repeated all work."""
+    def require_replayable(self):
+        """Check that a new worker, which repeats all work, gets the bits of every stored value."""
         values = MemoryValues()
         execute = make_executor(values, Context(self.task(), 0, self.device))
         for work, result in self.done:
-            execute(make_reproducible(work, result))
-        return values.get(self.ref)
+            for ref in execute(make_reproducible(work, result))[0].values():
+                assert fingerprint(values.get(ref)) == fingerprint(self.values.get(ref)), ref
 
 
 @pytest.mark.parametrize("workers", [1, 2])
@@ -111,7 +111,7 @@ def test_a_worker_that_is_lost_before_each_server_step_changes_no_bit(rule):
     assert fingerprint(Run(aggregation=rule, before_work=lose_worker, **UNEVEN).weights) == fingerprint(
         expected.weights
     )
-    assert fingerprint(expected.replay()) == fingerprint(expected.weights)
+    expected.require_replayable()
 
 
 def test_a_learned_step_does_not_depend_on_where_the_updates_are():
@@ -170,7 +170,21 @@ def test_a_lack_of_memory_gives_up_what_is_kept_and_divides_no_batch(rule, model
         assert fingerprint(found.weights) == fingerprint(expected.weights)
     assert rule == "scaffold" or all(ON_HOST in result.metrics for work, result in found.done if work.kind == "combine")
     standin.state.memory_fraction = 1.0
-    assert fingerprint(found.replay()) == fingerprint(found.weights)
+    found.require_replayable()
+
+
+def test_a_server_step_has_the_time_to_train_its_clients_again():
+    work = next(work for work, _ in Run(**UNEVEN).done if work.kind == "combine")
+    outstanding = OutstandingAssignments(lambda: 0.0, hard_deadline_s=10.0)
+    outstanding.add(Assignment(work, "worker-0", 1))
+    assert outstanding.find_next_due_s() == 10.0 * (1 + UNEVEN["clients_per_round"])
+
+
+def test_joined_copies_have_the_shapes_and_values_of_the_tensors():
+    tensors = {"count": torch.tensor(3), "empty": torch.ones(0, 3), "large": torch.randn(200, 100).T}
+    tensors |= {"mean": torch.randn(2, 3).T, "mask": torch.tensor([True, False])}
+    on_device = kept_values.copy_joined(tensors, standin.get_device())
+    assert fingerprint(kept_values.download_joined(on_device)) == fingerprint(tensors)
 
 
 class Overflowing(Points):

@@ -12,6 +12,7 @@ from ripieno.trainers.operations.block_costs import compute_block_costs
 from ripieno.trainers.operations.compress_model import compress_model
 from ripieno.trainers.operations.evaluate import evaluate, summarize_split
 from ripieno.trainers.operations.federate.batched_client_training import (
+    MeanUpdate,
     run_local_updates,
     run_mean_update,
     train_mean_update,
@@ -21,7 +22,11 @@ from ripieno.trainers.operations.federate.client_data_partition import describe_
 from ripieno.trainers.operations.federate.client_evaluation import evaluate_client
 from ripieno.trainers.operations.federate.grouped_client_updates import with_stacked_updates, with_summed_updates
 from ripieno.trainers.operations.federate.kept_updates import with_kept_inputs, with_kept_output
-from ripieno.trainers.operations.federate.local_client_training import run_local_update, train_local_update
+from ripieno.trainers.operations.federate.local_client_training import (
+    LocalUpdateParams,
+    run_local_update,
+    train_local_update,
+)
 from ripieno.trainers.operations.federate.malicious_clients import with_attack
 from ripieno.trainers.operations.federate.own_client_training import (
     run_own_evaluation,
@@ -69,7 +74,7 @@ __all__ = ["KINDS", "Json", "Kind", "Outputs", "run_kind"]
 _SENT_UPDATE = with_compression(
     with_attack(with_own_training(with_personal_parameters(run_local_update), run_own_update)), "update"
 )
-_LOCAL_UPDATE = with_kept_output(_SENT_UPDATE, "local_update", train_local_update)
+_LOCAL_UPDATE = with_kept_output(_SENT_UPDATE, "local_update", train_local_update, LocalUpdateParams)
 _COMBINE = with_decompression(with_inputs_on_device(with_stacked_updates(with_summed_updates(combine))), "update.")
 
 KINDS: Mapping[str, Kind] = {
@@ -98,7 +103,7 @@ KINDS: Mapping[str, Kind] = {
     "local_update": _LOCAL_UPDATE,
     "local_update_bundle": repeat_for_clients(_LOCAL_UPDATE),
     "local_updates": run_local_updates,
-    "mean_update": with_kept_output(run_mean_update, "mean_update", train_mean_update),
+    "mean_update": with_kept_output(run_mean_update, "mean_update", train_mean_update, MeanUpdate),
     "merge": merge_models,
     "average_personal": average_personal,
     "partition": describe_partition,

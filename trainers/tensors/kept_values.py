@@ -200,7 +200,8 @@ def _split(tensors: Tensors, groups: list[list[str]], flats: Iterable[Tensor]) -
     result = dict(tensors)
     for names, flat in zip(groups, flats, strict=True):
         views = torch._utils._unflatten_dense_tensors(flat, [tensors[name] for name in names])
-        result.update(zip(names, views, strict=True))
+        for name, view in zip(names, views, strict=True):
+            result[name] = view if view.numel() else view.view(tensors[name].shape)  # torch flattens an empty one
     return result
 
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 
+import msgspec
+
 from ripieno._shared.run_logging import mute_logging
 from ripieno.trainers.operations.operation_interface import Json, Kind, Outputs
 from ripieno.trainers.tensors.kept_values import download_joined
@@ -19,12 +21,13 @@ KEEP, RECIPE = "keep", "recipe"
 """The parameter that asks for a recipe, and the only tensor of that output."""
 
 
-def with_kept_output(kind: Kind, name: str, train: Kind) -> Kind:
+def with_kept_output(kind: Kind, name: str, train: Kind, request_type: type[msgspec.Struct]) -> Kind:
     """Wrap an operation so that, with the parameter "keep", `train` takes its place and the output is a recipe.
 
     Args:
         name: The name of `train` in `with_kept_inputs`.
         train: Has the one input "weights", and one output, which it leaves on the device.
+        request_type: The parameters that `train` reads.
     """
 
     def run(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
@@ -34,7 +37,10 @@ def with_kept_output(kind: Kind, name: str, train: Kind) -> Kind:
         ((output, update),) = outputs.items()
         if context.division.metrics:  # another worker would divide its batches differently
             return {output: download_joined(update)}, metrics
-        recipe = json.dumps([name, output, params, context.work_id], sort_keys=True, default=dict).encode()
+        # A replay adds parameters, among them the number of steps that were taken, and must get the same recipe.
+        taken = {"stop_after": int(metrics["steps"])} if "stop_after" in params else {}
+        request = msgspec.convert({**params, **taken}, request_type)
+        recipe = json.dumps([name, output, msgspec.to_builtins(request), context.work_id], sort_keys=True).encode()
         context.kept.keep_update(inputs["weights"], recipe, update)
         return {output: {RECIPE: wrap_bytes(recipe)}}, metrics
 
