@@ -147,9 +147,8 @@ def _defer_hook_errors() -> None:
         def run(*args: Any, **kwargs: Any) -> Any:
             result = differentiate(*args, **kwargs)
             if errors:
-                first = errors[0]
-                errors.clear()
-                raise first
+                del errors[1:]
+                raise errors.pop()  # a variable would form a cycle with the traceback, which holds the gradients
             return result
 
         return run

@@ -45,6 +45,8 @@ def _report(problem: str) -> None:
 
 
 class Stream:
+    stream_id = device_index = device_type = 0  # FSDP passes them to an operator that does nothing with them
+
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.clock: dict[Stream, int] = {}  # the work of other streams that precedes this one's next
         self.idle_at_s = 0.0
