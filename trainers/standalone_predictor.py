@@ -464,6 +464,10 @@ class Predictor:
         self.interface = json.loads(Path(folder, INTERFACE_FILE).read_bytes())
         self.kind, self.columns = self.interface["kind"], self.interface["columns"]
         self.device = "cpu"
+        # numpy has no bfloat16, so such a module's arrays are float32 in both directions.
+        self._takes_bfloat16 = self.interface.get("array_dtype") == "bfloat16"
+        if self._takes_bfloat16:
+            self.interface["array_dtype"] = "float32"
         if self.kind == "table":
             self._graph = torch.export.load(Path(folder, GRAPH_FILE))
             self.model: Any = self._graph.module()
@@ -526,7 +530,10 @@ class Predictor:
 
     def _run_module(self, *inputs: Tensor) -> Tensor:
         """Return class scores, or values in the targets' own units."""
-        outputs: Tensor = self.model(*(tensor.to(self.device) for tensor in inputs)).cpu()
+        dtype = torch.bfloat16 if self._takes_bfloat16 else None
+        outputs: Tensor = self.model(*(tensor.to(self.device, dtype) for tensor in inputs)).cpu()
+        if outputs.dtype is torch.bfloat16:
+            outputs = outputs.float()
         are_scores = self.interface.get("classifies") and prod(outputs.shape[1:]) > 1
         return outputs if are_scores else restore_targets(self.interface.get("target_inverse"), outputs)
 

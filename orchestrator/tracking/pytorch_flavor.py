@@ -73,14 +73,14 @@ def export_traced(
         and (takes_array or not interface.prepared_by)
     ):
         if takes_array:
-            save_interface(interface, folder / DATA, inputs.inputs[0].type.name, inputs.inputs[0].shape)
+            save_interface(interface, folder / DATA, _name_dtype(argument), inputs.inputs[0].shape)
         else:
             save_interface(interface, folder / DATA)
         mlmodel.signature = make_column_signature(interface, named=not takes_array)
         add_predictor(mlmodel, folder, DATA, {"device": None})
     elif takes_array:
         spec = inputs.inputs[0]
-        save_interface(ModelInterface(kind="table"), folder / DATA, spec.type.name, spec.shape)
+        save_interface(ModelInterface(kind="table"), folder / DATA, _name_dtype(argument), spec.shape)
         if spec.type.kind == "f":
             mlmodel.signature = ModelSignature(None, mlmodel.signature.outputs)
             mlmodel.flavors[FLAVOR][ARRAY_SCHEMA] = inputs.to_json()
@@ -157,9 +157,13 @@ def _make_output_schema(results: Sequence[Any]) -> Schema | None:
     return None
 
 
+def _name_dtype(tensor: Any) -> str:
+    return str(tensor.dtype).removeprefix("torch.")
+
+
 def _make_specs(tensors: Mapping[str, Tensor], dynamic: Mapping[str, set[int]]) -> Iterator[TensorSpec]:
     """Yield a spec for each tensor. A single positional tensor has no name."""
     for name, tensor in tensors.items():
         shape = tuple(-1 if dim in dynamic[name] else size for dim, size in enumerate(tensor.shape))
-        dtype = numpy.dtype(str(tensor.dtype).removeprefix("torch."))
+        dtype = numpy.dtype("float32" if tensor.dtype is torch.bfloat16 else _name_dtype(tensor))  # numpy lacks it
         yield TensorSpec(dtype, shape, None if [*tensors] == ["x0"] else name)

@@ -388,6 +388,16 @@ def test_a_served_graph_creates_its_tensors_on_the_serving_device(tmp_path, dtyp
     assert served.get_raw_model()(torch.ones(5, 4, dtype=dtype, device="meta")).shape == (5, 2)
 
 
+@pytest.mark.parametrize("takes_tokens", [False, True])
+def test_a_bfloat16_model_is_served_with_float32_arrays(tmp_path, takes_tokens):
+    model = (nn.Embedding(9, 2) if takes_tokens else nn.Linear(4, 2)).bfloat16()
+    inputs = torch.arange(8).view(2, 4).to(torch.int64 if takes_tokens else torch.bfloat16)
+    export_traced(model, [Call((inputs,), {})], tmp_path / "model", LoggedModel("0", "m", "m", tmp_path.as_uri(), 0, 0))
+    served = mlflow.pyfunc.load_model(str(tmp_path / "model"))
+    found = served.predict((inputs if takes_tokens else inputs.float()).numpy())
+    assert torch.equal(torch.from_numpy(found), model(inputs).float())
+
+
 class Keywords(nn.Linear):
     def forward(self, x, labels=None):
         logits = super().forward(x)
