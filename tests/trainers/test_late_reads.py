@@ -15,6 +15,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.train.strategy import lease_messages
 from ripieno.testing.local_launcher import LocalProcesses
 from ripieno.trainers import Context, fingerprint
+from ripieno.trainers.data.batch_collation import move_batch
 from ripieno.trainers.tensors.device_transfer import Backlog
 from tests.support import standin
 from tests.support.device_usage_task import USAGE, Layers, read_steps
@@ -194,6 +195,14 @@ def test_a_trial_notices_a_nan_within_16_steps_and_delivers_no_weights(is_strict
         results.append(run_operation("trial", {}, params, Context(Counting(), 0, device)))
     assert 0 < Counting.later <= 16
     assert results[0] == results[1] == ({}, {"diverged": 1.0, "samples": results[0][1]["samples"]})
+
+
+def test_a_batch_reaches_the_device_with_its_memory_format():
+    images = torch.randn(2, 3, 4, 5).to(memory_format=torch.channels_last)
+    batch = [images, torch.arange(3).expand(2, 3), torch.randn(4, 6)[::2, 1:3]]
+    for moved, part in zip(move_batch(batch, standin.get_device()), batch, strict=True):
+        assert moved.stride() == part.to(standin.get_device()).stride()
+        assert torch.equal(moved.cpu(), part)
 
 
 def test_a_backlog_returns_each_step_once_in_order_and_within_16_steps():

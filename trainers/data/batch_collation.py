@@ -98,6 +98,7 @@ def count_elements(batch: Any) -> int:
 def _move_to(part: Any, device: torch.device) -> Any:
     if isinstance(part, Tensor):
         # A copy from pageable memory would wait for the kernels of the previous step.
-        is_pageable = type(part) is Tensor and part.is_cpu and part.layout is torch.strided and not part.is_pinned()
+        is_plain = type(part) is Tensor and part.layout is torch.strided and not part.is_nested
+        is_pageable = is_plain and part.is_cpu and not part.is_pinned()
         return (pin_for(part, device) if is_pageable else part).to(device, non_blocking=True)
     return part.to(device) if hasattr(part, "to") else part

@@ -96,7 +96,10 @@ def pin_for(tensor: Tensor, device: torch.device) -> Tensor:
     """Return the tensor, or a pinned copy if it has to cross from the host to `device`."""
     if not tensor.is_cpu or device.type == "cpu":
         return tensor
-    return _allocate_on_host(tensor.shape, tensor.dtype).copy_(tensor)
+    pinned = _allocate_on_host(tensor.shape, tensor.dtype)
+    if not tensor.is_contiguous():  # keep a format such as channels-last, which selects the kernels
+        pinned = pinned.as_strided(tensor.shape, torch.empty_like(tensor, device="meta").stride())
+    return pinned.copy_(tensor)
 
 
 def _allocate_on_host(shape: torch.Size, dtype: torch.dtype) -> Tensor:
