@@ -109,3 +109,12 @@ def test_operators_count_their_bytes_and_ddp_does_not_wait_for_the_device():
         with standin.measure() as usage:
             model(inputs).sum().backward()
     assert (usage.syncs, usage.to_device_bytes) == (0, 0)
+
+
+@pytest.mark.standin
+def test_another_librarys_operator_runs_with_its_cpu_kernel():
+    library = torch.library.Library("detection", "DEF")
+    library.define("area(Tensor boxes) -> Tensor")
+    library.impl("area", lambda boxes: boxes.prod(1), "CPU")
+    areas = torch.ops.detection.area(torch.tensor([[2.0, 3.0]]).to(standin.get_device()))
+    assert (areas.device, areas.tolist()) == (standin.get_device(), [6.0])

@@ -111,7 +111,9 @@ def test_the_check_reports_an_exception_of_the_task(tmp_path):
 def test_every_verb_runs_its_passes_on_workers_and_replays(name, tmp_path):
     project = Project(tmp_path, OTHER_RUNS[name])
     project.ripieno("run", "spec.yaml", "--name", "r")
-    assert {device for _, device in project.find("pass")} == {standin.NAME, "cpu"}
+    # The delivered file is tried on a CPU, unless only a gang's ranks have ever called the model.
+    devices = {standin.NAME} if name == "fsdp" else {standin.NAME, "cpu"}
+    assert {device for _, device in project.find("pass")} == devices
     assert "ripieno" not in {process for process, _ in project.find("build")}
     assert project.replay("r")["weights_sha256"] == project.get_hash("r")
 

@@ -104,6 +104,11 @@ def _list_kernels() -> Iterator[tuple[str, Any]]:
     yield "record_stream", lambda tensor, stream: None
 
 
+def _run_library_operator(op: Any, *args: Any, **kwargs: Any) -> Any:
+    """Run an operator that another library defines, such as torchvision's `nms`, which has a kernel for CUDA too."""
+    return kernels.make_kernel(op)(*args, **kwargs)
+
+
 def _patch_python_interfaces() -> None:
     """Supply in Python what other backends implement in C++: streams, memory statistics and pinned memory."""
     vars(torch.accelerator).update(ACCELERATOR_FUNCTIONS)
@@ -180,6 +185,7 @@ def register() -> tuple[Library, ...]:
             aten.impl("_copy_from", fallthrough_kernel, key)
         for name in COLLECTIVES.split():
             c10d.impl(name, kernels.make_collective(_find_operator(torch.ops.c10d, name)), KEY)
+    every.fallback(_run_library_operator, KEY)
     every.fallback(fallthrough_kernel, f"Autocast{KEY}")
     for names, lower in ((AUTOCAST_LOWER, True), (AUTOCAST_FLOAT32, False)):
         for name in names.split():

@@ -21,6 +21,7 @@ EXAMPLES = [
     errors.TaskArgumentsInvalid({"noise": "is missing"}),
     errors.ArgumentInvalid("Mine", "widht", ("width",)),
     errors.SecretUnset("HF_TOKEN"),
+    errors.WeightReadLate(),
     errors.OptimizerInvalid("sdg", "unknown"),
     errors.DataInvalid("train.gz", "is damaged"),
     errors.LabelsMissing("its samples are not pairs of inputs and label"),
