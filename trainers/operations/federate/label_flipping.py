@@ -13,6 +13,7 @@ from torch import Tensor
 
 from ripieno.trainers.data.batch_collation import map_batch
 from ripieno.trainers.data.class_labels import read_classes, read_labels
+from ripieno.trainers.determinism import prefer_deterministic_kernels
 from ripieno.trainers.errors import LabelsMissing
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.losses import run_batch_backward
@@ -45,7 +46,7 @@ def require_flippable(context: Context, arguments: Mapping[str, Any]) -> None:
         for is_flipped in (False, True):
             model.load(weights)
             model.module.zero_grad()
-            with context.randomness():
+            with context.randomness(), prefer_deterministic_kernels():  # the gradients are compared bit for bit
                 batch = context.batch(Split.TRAIN, ends)
                 run_batch_backward(context.task, model.module, flip_labels(context, batch) if is_flipped else batch, 2)
             gradients.append([p.grad.clone() for p in model.trained.values() if p.grad is not None])
