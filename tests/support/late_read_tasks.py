@@ -74,3 +74,22 @@ class Holding(Task):
         outputs = model(inputs) + self.smoothing[0] * self.smoothing[1]
         distance = (outputs - self.helpers["teacher"](inputs + self.mean)).square().mean()
         return self.criterion(outputs, targets) + self.helpers["factor"] * distance
+
+
+class Centering(nn.Linear):
+    """It assigns its running mean without detaching it."""
+
+    def __init__(self):
+        super().__init__(64, 10)
+        self.register_buffer("center", torch.zeros(10))
+
+    def forward(self, inputs):
+        outputs = super().forward(inputs)
+        if self.training:
+            self.center = 0.9 * self.center + 0.1 * outputs.mean(0)
+        return outputs - self.center
+
+
+class Centered(Numbered):
+    def model(self):
+        return Centering()

@@ -116,6 +116,12 @@ def test_a_batch_without_targets_leaves_the_weights_of_the_cpu(tmp_path, micro_b
     assert on_device.weights_sha256 == on_cpu.weights_sha256
 
 
+def test_a_buffer_that_a_pass_assigns_brings_no_graph_into_the_next_step(tmp_path):
+    on_device, on_cpu = (train(tmp_path, gpu, f"{TASKS}:Centered", batch_size=40) for gpu in (1, 0))
+    assert on_device.outcome == "done", on_device.reason
+    assert on_device.weights_sha256 == on_cpu.weights_sha256
+
+
 def test_workers_that_share_a_gpu_exchange_only_gradients_and_get_the_weights_of_the_cpu(tmp_path):
     (usage := tmp_path / "usage").mkdir()
     os.environ[USAGE] = str(usage)

@@ -71,7 +71,10 @@ class SingleWorkerSteps:
         assert self._gradient is not None
         flat, unused = self._gradient
         self._gradient = None
-        return MeanGradient(flat, self._model.store_buffers(weights), unused, measured)
+        replaced = self._model.store_buffers(weights)
+        if replaced:  # as `load` would do: a buffer that the pass has assigned may still hold its autograd graph
+            self._model.load_buffers(replaced)
+        return MeanGradient(flat, replaced, unused, measured)
 
     def take_metrics(self) -> list[dict[str, float]]:
         """Return the loss and norm2 of each step that has been read since the last call.
