@@ -16,7 +16,9 @@ from ripieno.orchestrator.train.strategy import lease_messages
 from ripieno.testing.local_launcher import LocalProcesses
 from ripieno.trainers import Context, fingerprint
 from ripieno.trainers.data.batch_collation import move_batch
+from ripieno.trainers.optimizing.functional_optimizer import Stepper
 from ripieno.trainers.tensors.device_transfer import Backlog
+from ripieno.trainers.weights.flat_parameter_layout import Layout
 from tests.support import standin
 from tests.support.device_usage_task import USAGE, Layers, read_steps
 from tests.support.late_read_tasks import MARKED, Holding, Numbered, Poisoned, Unlabeled
@@ -232,3 +234,15 @@ def test_what_a_task_holds_follows_the_model_and_its_data_stay_on_the_host():
     assert used.peak_bytes < task.inputs.nbytes
     assert len(context.dataset("test")) == 200  # loaded after the loss has used the same mean
     require_same(results[0], run_operation("trial", {}, params, context.to(torch.device("cpu"))))
+
+
+def test_a_step_in_place_returns_the_state_that_a_scheduled_momentum_creates():
+    layout = Layout.from_module(torch.nn.Linear(3, 2))
+    results = []
+    for device in (torch.device("cpu"), standin.get_device()):
+        stepper = Stepper(layout, {"name": "sgd", "lr": 0.5}, on_cpu=device.type == "cpu")
+        flat, gradient, state = *torch.ones(2, layout.size, device=device), {}
+        for momentum in (0.0, 0.0, 0.5, 0.5, 0.5):
+            state = stepper.step(flat, gradient, state, options={"momentum": momentum}, out=state, in_place=True)
+        results.append({name: tensor.tolist() for name, tensor in {"flat": flat, **state}.items()})
+    assert results[0] == results[1]

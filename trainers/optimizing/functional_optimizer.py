@@ -105,7 +105,7 @@ class Stepper:
         self.has_had_state = False  # set by the caller
         self._layout, self._settings, self._on_cpu = layout, settings, on_cpu
         self._shares: list[tuple[optim.Optimizer, Share]] = []
-        self._bound: tuple[Tensors, frozenset[int]] | None = None  # the state that the optimizers still have views of
+        self._bound: tuple[Tensors, object] | None = None  # the state that the optimizers still have views of
         self._own = resolve_group_options(settings, [piece.name for piece in layout.pieces])
         self._group_boundaries = {
             number for number in range(1, len(self._own)) if self._own[number] != self._own[number - 1]
@@ -162,7 +162,9 @@ class Stepper:
         """
         if self._custom:
             return self._step_custom(flat, gradient, state, clip_norm, options or {}, unused)
-        is_bound = in_place and self._is_bound_to(state, unused)
+        now = {**self._options, **(options or {})}
+        needs = unused, bool(now.get("momentum"))  # a change of either may create state, which a bound step would hide
+        is_bound = in_place and self._is_bound_to(state, needs)
         if not is_bound:
             self.unbind()
             state = self._prepare_state(state, unused)
@@ -175,7 +177,6 @@ class Stepper:
             parameter.grad = None if portion.number in unused else portion.slice_flat(gradient)
         if clip_norm is not None:
             nn.utils.clip_grads_with_norm_(parameters.values(), clip_norm, self._norm(gradient, unused))
-        now = {**self._options, **(options or {})}
         created: dict[str, Tensor] = {}
         try:
             if is_bound:
@@ -190,7 +191,7 @@ class Stepper:
             if out is None or not _are_same_tensors(new_state, out):
                 return new_state
             if in_place and not flat.is_cpu:
-                self._bound = dict(out), unused
+                self._bound = dict(out), needs
             return out
         finally:
             if self._bound is None:
@@ -204,8 +205,8 @@ class Stepper:
         for optimizer, _ in self._shares:
             optimizer.state.clear()
 
-    def _is_bound_to(self, state: Tensors, unused: frozenset[int]) -> bool:
-        return self._bound is not None and self._bound[1] == unused and _are_same_tensors(self._bound[0], state)
+    def _is_bound_to(self, state: Tensors, needs: object) -> bool:
+        return self._bound is not None and self._bound[1] == needs and _are_same_tensors(self._bound[0], state)
 
     def _step_custom(
         self,
