@@ -76,6 +76,14 @@ class Holding(Task):
         return self.criterion(outputs, targets) + self.helpers["factor"] * distance
 
 
+class Teaching(Holding):
+    """Its teacher also labels the data."""
+
+    def data(self, split):
+        inputs, _ = super().data(split).tensors
+        return TensorDataset(inputs, self.helpers["teacher"](inputs).argmax(1))
+
+
 class Centering(nn.Linear):
     """It assigns its running mean without detaching it."""
 

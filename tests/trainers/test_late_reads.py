@@ -1,7 +1,7 @@
 """Steps that do not wait for the stand-in GPU: their cost beside a plain loop's, and the faults that they find late."""
 
 import os
-from functools import partial
+from functools import cache, partial
 from statistics import fmean
 
 import pytest
@@ -17,11 +17,12 @@ from ripieno.testing.local_launcher import LocalProcesses
 from ripieno.trainers import Context, fingerprint
 from ripieno.trainers.data.batch_collation import move_batch
 from ripieno.trainers.optimizing.functional_optimizer import Stepper
+from ripieno.trainers.tasks.task_on_device import view_on_device
 from ripieno.trainers.tensors.device_transfer import Backlog
 from ripieno.trainers.weights.flat_parameter_layout import Layout
 from tests.support import standin
 from tests.support.device_usage_task import USAGE, Layers, read_steps
-from tests.support.late_read_tasks import MARKED, Holding, Numbered, Poisoned, Unlabeled
+from tests.support.late_read_tasks import MARKED, Holding, Numbered, Poisoned, Teaching, Unlabeled
 
 pytestmark = [pytest.mark.integration, pytest.mark.standin]
 
@@ -236,6 +237,54 @@ def test_what_a_task_holds_follows_the_model_and_its_data_stay_on_the_host():
     require_same(results[0], run_operation("trial", {}, params, context.to(torch.device("cpu"))))
 
 
+def test_data_may_use_a_module_that_the_loss_has_moved():
+    params = {"model": {}, "batch_size": 50, "optimizer": ADAMW, **WORK["trial"], "validation": 0}
+    results = []
+    for device in (torch.device("cpu"), standin.get_device()):
+        torch.manual_seed(0)
+        context = Context(Teaching(), 0, device)
+        run_operation("trial", {}, params, context)
+        labels = context.dataset("test").tensors[1].tolist()
+        results.append((run_operation("trial", {}, params, context), labels))
+    require_same(results[0][0], results[1][0])
+    assert results[0][1] == results[1][1]
+
+
+def test_a_task_keeps_its_cached_methods_and_is_not_finalized_while_it_runs():
+    events = []
+
+    class Opening(Numbered):
+        @cache  # noqa: B019
+        def open(self):
+            events.append("opened")
+
+        def collate(self, samples):
+            self.open()
+            return super().collate(samples)
+
+        def __del__(self):
+            events.append("closed")
+
+    context = Context(Opening(), 0, standin.get_device())
+    for split in ("train", "validation"):
+        context.batch(split, torch.arange(4))
+        context.to(torch.device("cpu")).batch(split, torch.arange(4))
+    assert events == ["opened"]
+
+
+def test_what_first_moves_under_vmap_serves_later_passes():
+    gradients = []
+    for device in (torch.device("cpu"), standin.get_device()):
+        torch.manual_seed(0)
+        task = view_on_device(Holding(), device)
+        model = torch.nn.Linear(64, 10).to(device)
+        inputs, targets = (part[:4].unsqueeze(1).to(device) for part in task.data("train").tensors)
+        differentiate = torch.func.vmap(torch.func.grad(lambda *batch: task.loss(model, batch)))  # noqa: B023
+        gradients += [differentiate(inputs, targets).cpu() for _ in range(2)]
+    for gradient in gradients:
+        torch.testing.assert_close(gradient, gradients[0])
+
+
 def test_a_step_in_place_returns_the_state_that_a_scheduled_momentum_creates():
     layout = Layout.from_module(torch.nn.Linear(3, 2))
     results = []
@@ -246,3 +295,21 @@ def test_a_step_in_place_returns_the_state_that_a_scheduled_momentum_creates():
             state = stepper.step(flat, gradient, state, options={"momentum": momentum}, out=state, in_place=True)
         results.append({name: tensor.tolist() for name, tensor in {"flat": flat, **state}.items()})
     assert results[0] == results[1]
+
+
+class Caching(Numbered):
+    """Its loss keeps a tensor on the host for each batch size."""
+
+    def __init__(self):
+        self.ramps = {}
+
+    def loss(self, model, batch):
+        size = len(batch[0])
+        if size not in self.ramps:
+            self.ramps[size] = torch.linspace(1, 2, size)
+        losses = torch.nn.functional.cross_entropy(model(batch[0]), batch[1], reduction="none")
+        return (losses * self.ramps[size].to(losses.device)).mean()
+
+
+def test_a_loss_may_fill_a_cache_with_tensors_on_the_host():
+    require_same(*run_on_both(Caching, "trial", batch_size=150)[:2])

@@ -18,7 +18,7 @@ from ripieno.trainers.rng_seeding import restore_rngs, save_rngs, seed_shared_rn
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.task_arguments import convert_task_args
 from ripieno.trainers.tasks.task_base_class import Task
-from ripieno.trainers.tasks.task_on_device import view_on_host
+from ripieno.trainers.tasks.task_on_device import return_modules_to_host, view_on_host
 
 CPU = torch.device("cpu")
 HAS_LOADED = "_ripieno_has_loaded"
@@ -33,6 +33,7 @@ def seed_data(task: Task, device: torch.device = CPU) -> AbstractContextManager[
 def load_split(task: Task, split: Split, device: torch.device = CPU) -> Dataset[Any]:
     """Call `Task.data` with the data seed."""
     task = view_on_host(task)
+    return_modules_to_host()  # `data` may use one that `loss` has moved, such as a teacher that labels the samples
     vars(task)[HAS_LOADED] = True
     with seed_data(task, device), reading_data():
         return task.data(split)
@@ -72,6 +73,8 @@ def call_model(task: Task, arguments: Mapping[str, Any]) -> nn.Module:
 
 def find_attribute_of_data(task: Task, names: Collection[str]) -> str:
     """Return one of these attributes that `Task.data` reads, or "". Cost: loads the data again, up to that read."""
+
+    task = view_on_host(task)
 
     class Found(BaseException):
         pass

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from ripieno.trainers.model_execution_options import CompileOptions
 from ripieno.trainers.tasks.metrics import Weighted, check_weight, count_cross_entropy_targets
 from ripieno.trainers.tasks.task_base_class import Task
+from ripieno.trainers.tasks.task_on_device import view_for_compiler
 from ripieno.trainers.tensors.device_transfer import Scalar
 
 KEEP_STATE = (
@@ -52,8 +53,11 @@ def compute_raw_loss(task: Task, module: nn.Module, batch: Any, samples: int) ->
 def start_loss(task: Task, module: nn.Module, batch: Any, samples: int) -> tuple[Any, Scalar]:
     """Return the task's loss and its weight, both unchecked, without waiting for the device."""
     options = task._compute.compile  # only training passes are compiled, so that module hooks work in the others
-    call = _compile_loss(options) if options and module.training and torch.is_grad_enabled() else _call_loss
-    loss = call(task, module, batch)
+    if options and module.training and torch.is_grad_enabled():
+        with view_for_compiler(task) as plain:
+            loss = _compile_loss(options)(plain, module, batch)
+    else:
+        loss = _call_loss(task, module, batch)
     if isinstance(loss, Weighted):
         return loss.mean, loss.weight
     return loss, count_cross_entropy_targets(batch[1], samples) if type(task).loss is Task.loss else samples

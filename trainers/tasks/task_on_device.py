@@ -6,8 +6,12 @@ may use the same statistics. So an attribute moves only when code on the device'
 
 from __future__ import annotations
 
-from functools import cache
+import inspect
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache, cached_property
 from itertools import chain
+from types import CodeType
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -23,27 +27,70 @@ HOST_METHODS = frozenset({"model", "data", "start", "collate", "order", "sample_
 MAX_ITEMS = 256
 """A larger list or dictionary is data, such as a vocabulary, and is not searched for tensors."""
 
+PLACED = (Tensor, nn.Module, list, tuple, dict)
+
 HOST_CLASS = "_ripieno_host_class"
+HOST, PLAIN, FILLED = "_ripieno_host", "_ripieno_plain", "_ripieno_filled"
+"""A view's slots: the results of `view_on_host` and `view_for_compiler`, and the containers that it has found empty."""
 
 _moved: WeakKeyDictionary[nn.Module, torch.device] = WeakKeyDictionary()
 
 
 def view_on_device(task: Task, device: torch.device) -> Task:
     """Return the view, which shares the task's attributes. A task that has never left the CPU is its own view there."""
-    kind = type(task)
-    if device.type == "cpu" and not hasattr(kind, HOST_CLASS):
+    if device.type == "cpu" and not hasattr(type(task), HOST_CLASS):
         return task
-    return _view_as(task, _make_view_class(getattr(kind, HOST_CLASS, kind), device))
+    host = view_on_host(task)
+    kind = _make_view_class(type(host), device)
+    if type(task) is kind:
+        return task
+    view = _view_as(host, kind)
+    object.__setattr__(view, HOST, host)
+    object.__setattr__(view, FILLED, set())
+    return view
 
 
 def view_on_host(task: Task) -> Task:
-    """Undo `view_on_device`."""
-    return _view_as(task, getattr(type(task), HOST_CLASS, type(task)))
+    """Undo `view_on_device`. Return the original object, which a `functools.cache` on a method has as its key."""
+    if not hasattr(type(task), HOST_CLASS):
+        return task
+    host: Task = getattr(task, HOST)
+    if vars(host) is not vars(task):  # a copy of a view has its own attributes
+        host = _view_as(task, type(host))
+        object.__setattr__(task, HOST, host)
+    return host
+
+
+@contextmanager
+def view_for_compiler(task: Task) -> Iterator[Task]:
+    """Yield an ordinary object in place of a view, with those attributes placed that the code of `loss` mentions.
+
+    `torch.compile` cannot trace a move. It would break the graph at each attribute, or not compile the loss at all.
+    """
+    host = view_on_host(task)
+    if host is task:
+        yield task
+        return
+    placed = {name: getattr(task, name) for name in _list_names_in_loss(type(host)) if _holds_value(host, name)}
+    if not hasattr(task, PLAIN):
+        object.__setattr__(task, PLAIN, object.__new__(_make_plain_class(type(host))))
+    plain: Task = getattr(task, PLAIN)
+    given = {**vars(host), **placed}
+    plain.__dict__ = dict(given)
+    yield plain
+    assigned = {name: value for name, value in vars(plain).items() if name not in given or value is not given[name]}
+    vars(host).update(assigned)
+
+
+def return_modules_to_host() -> None:
+    """Undo the moves of modules, until code on the device's side reads them again. No pass may be under way."""
+    with _outside_of_pass():
+        for module in list(_moved):
+            module.to("cpu")
+    _moved.clear()
 
 
 def _view_as(task: Task, kind: type[Task]) -> Task:
-    if type(task) is kind:
-        return task
     view = object.__new__(kind)
     view.__dict__ = vars(task)
     return view
@@ -61,7 +108,8 @@ def _make_view_class(kind: type[Task], device: torch.device) -> type[Task]:
                 return value
             version = 0 if value.is_inference() else value._version
             if value not in copies or copies[value][0] != version:
-                copies[value] = version, value.detach().to(device)
+                with _outside_of_pass():
+                    copies[value] = version, value.detach().to(device)
             return copies[value][1]
         if type(value) not in (list, tuple, dict) or len(value) > MAX_ITEMS:
             return value
@@ -73,14 +121,58 @@ def _make_view_class(kind: type[Task], device: torch.device) -> type[Task]:
 
     def get_attribute(view: Task, name: str) -> Any:
         if name in HOST_METHODS:
-            return getattr(_view_as(view, kind), name)
+            return getattr(view_on_host(view), name)
         value = kind.__getattribute__(view, name)
-        if isinstance(value, (Tensor, nn.Module, list, tuple, dict)) and name != "__dict__":
-            return place(value)
-        return value
+        if not isinstance(value, PLACED) or name == "__dict__":
+            return value
+        # Code on the device's side fills such a cache or log itself. Its additions to a placed copy would be lost.
+        filled = object.__getattribute__(view, FILLED)
+        is_container = type(value) in (list, dict)
+        if is_container and not value:
+            filled.add(name)
+        return value if is_container and name in filled else place(value)
 
-    names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
-    return type(kind.__name__, (kind,), {**names, "__getattribute__": get_attribute, HOST_CLASS: kind})
+    return _make_subclass(
+        kind, {"__getattribute__": get_attribute, "__slots__": (HOST, PLAIN, FILLED), HOST_CLASS: kind}
+    )
+
+
+@cache
+def _make_plain_class(kind: type[Task]) -> type[Task]:
+    return _make_subclass(kind, {})
+
+
+def _make_subclass(kind: type[Task], members: dict[str, Any]) -> type[Task]:
+    if hasattr(kind, "__del__"):  # the task's files and connections outlive a view
+        members = {**members, "__del__": lambda view: None}
+    return type(kind.__name__, (kind,), {"__module__": kind.__module__, "__qualname__": kind.__qualname__, **members})
+
+
+@cache
+def _list_names_in_loss(kind: type[Task]) -> tuple[str, ...]:
+    """Return the names that the code of `loss` mentions, and that of the methods and properties among them."""
+    names = ["loss"]
+    for name in names:
+        for base in kind.__mro__:
+            member = vars(base).get(name)
+            function = inspect.unwrap(member.fget if isinstance(member, property) else member)
+            if inspect.isfunction(function):
+                names += sorted(_list_names(function.__code__) - HOST_METHODS - set(names))
+    return tuple(names)
+
+
+def _list_names(code: CodeType) -> set[str]:
+    """Return the attribute names in a function and its inner ones, and the strings that it may pass to `getattr`."""
+    strings = (constant for constant in code.co_consts if isinstance(constant, str) and constant.isidentifier())
+    inner = (_list_names(constant) for constant in code.co_consts if isinstance(constant, CodeType))
+    return set(code.co_names).union(strings, *inner)
+
+
+def _holds_value(task: Task, name: str) -> bool:
+    """Return whether an attribute may need placing. A user's `cached_property` may, once it is computed."""
+    value = vars(task).get(name, getattr(type(task), name, None))
+    is_lazy = isinstance(value, cached_property) and not value.func.__module__.startswith("ripieno.")
+    return is_lazy or (isinstance(value, PLACED) and not name.startswith("__"))
 
 
 def _place_module(module: nn.Module, device: torch.device) -> nn.Module:
@@ -89,5 +181,13 @@ def _place_module(module: nn.Module, device: torch.device) -> nn.Module:
         return module
     if _moved.get(module) != device:
         _moved[module] = device
-        module.to(device)
+        with _outside_of_pass():
+            module.to(device)
     return module
+
+
+@contextmanager
+def _outside_of_pass() -> Iterator[None]:
+    """Make ordinary tensors, which later passes can use, even if this one is in inference mode or under `vmap`."""
+    with torch.inference_mode(False), torch._C._DisableFuncTorch():
+        yield
