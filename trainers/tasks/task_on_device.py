@@ -7,11 +7,11 @@ may use the same statistics. So an attribute moves only when code on the device'
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache, cached_property
 from itertools import chain
-from types import CodeType
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -71,7 +71,8 @@ def view_for_compiler(task: Task) -> Iterator[Task]:
     if host is task:
         yield task
         return
-    placed = {name: getattr(task, name) for name in _list_names_in_loss(type(host)) if _holds_value(host, name)}
+    names = _list_names_in_loss(type(host)) or dir(host)
+    placed = {name: getattr(task, name) for name in names if _holds_value(host, name)}
     if not hasattr(task, PLAIN):
         object.__setattr__(task, PLAIN, object.__new__(_make_plain_class(type(host))))
     plain: Task = getattr(task, PLAIN)
@@ -149,23 +150,20 @@ def _make_subclass(kind: type[Task], members: dict[str, Any]) -> type[Task]:
 
 
 @cache
-def _list_names_in_loss(kind: type[Task]) -> tuple[str, ...]:
-    """Return the names that the code of `loss` mentions, and that of the methods and properties among them."""
+def _list_names_in_loss(kind: type[Task]) -> tuple[str, ...] | None:
+    """Return the words in the source of `loss`, and in that of the methods and properties among them."""
     names = ["loss"]
     for name in names:
         for base in kind.__mro__:
             member = vars(base).get(name)
             function = inspect.unwrap(member.fget if isinstance(member, property) else member)
             if inspect.isfunction(function):
-                names += sorted(_list_names(function.__code__) - HOST_METHODS - set(names))
+                try:
+                    words = set(re.findall(r"\w+", inspect.getsource(function)))
+                except OSError:  # it was typed into an interpreter
+                    return None
+                names += sorted(words - HOST_METHODS - set(names))
     return tuple(names)
-
-
-def _list_names(code: CodeType) -> set[str]:
-    """Return the attribute names in a function and its inner ones, and the strings that it may pass to `getattr`."""
-    strings = (constant for constant in code.co_consts if isinstance(constant, str) and constant.isidentifier())
-    inner = (_list_names(constant) for constant in code.co_consts if isinstance(constant, CodeType))
-    return set(code.co_names).union(strings, *inner)
 
 
 def _holds_value(task: Task, name: str) -> bool:
