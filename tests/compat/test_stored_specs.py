@@ -151,6 +151,21 @@ def test_the_unchanged_command_of_an_earlier_run_finds_it(
         assert find_existing_run(requested, folder.name) == folder
 
 
+@pytest.mark.parametrize("number", [8, FORMAT])
+@pytest.mark.parametrize("keys", [{"command": {"args": ["true"]}}, {"flower": {"workers": 1}}], ids=["command", "flower"])
+def test_a_stored_program_loses_the_determinism_that_never_applied(number: int, keys: dict[str, Any]) -> None:
+    assert parse_stored({"format": number, "deterministic": "strict", **keys}) == Spec.model_validate(keys)
+
+
+def test_a_run_keeps_its_determinism_unless_the_command_names_another(tmp_path: Path) -> None:
+    spec = Spec.model_validate({"task": "a:B", "state": str(tmp_path), "train": {"workers": 1}})
+    folder = store(spec, {**spec.model_dump(mode="json"), "deterministic": "strict"})
+    assert find_existing_run(spec, folder.name) == folder
+    with pytest.raises(SpecMismatch) as mismatch:
+        find_existing_run(spec.model_copy(update={"deterministic": "off"}), folder.name)
+    assert mismatch.value.differing == ("deterministic",)
+
+
 def test_a_run_of_todays_format_gets_no_earlier_default(tmp_path: Path) -> None:
     spec = Spec.model_validate({"task": "a:B", "state": str(tmp_path), "federate": {"workers": 1}})
     stored = spec.model_dump(mode="json")

@@ -25,7 +25,7 @@ from ripieno.orchestrator.runs.preflight import check
 from ripieno.orchestrator.runs.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.runs.replay.model_export import export
 from ripieno.orchestrator.runs.state_machine_factory import build_core
-from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask
+from ripieno.orchestrator.runtime.workers.in_process_task_loading import LocalTask, with_resident_outputs
 from ripieno.orchestrator.runtime.workers.work_item_execution import make_executor
 from ripieno.orchestrator.search.autohas.strategy import supernet_search
 from ripieno.orchestrator.search.methods.autohas_policy import Policy, rank
@@ -153,7 +153,8 @@ def measure_gpu_s(state, budget, slowdown=1, top=None, **keys):
     schedule = {"name": "OneCycleLR", "max_lr": 0.03, "total_steps": "100%"}
     keys = {"epochs": 0.5, **({} if "space" in keys else {"learning_rate_schedule": schedule}), **keys}
     spec, now_s = make_spec(state, {}, top, budget_gpu_s=budget, **keys), 0.0
-    execute, core = make_executor(MemoryValues(), Context(Xor(), 0)), build_core(spec, ready=True)
+    values, core = MemoryValues(), build_core(spec, ready=True)
+    execute = with_resident_outputs(make_executor(values, Context(Xor(), 0)), values)
 
     def execute_and_count(work):
         nonlocal now_s

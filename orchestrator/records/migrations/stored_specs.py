@@ -30,6 +30,8 @@ def migrate_spec(number: int, stored: Mapping[str, Any]) -> Data:
     spec = deepcopy({key: value for key, value in stored.items() if key not in NUMBER_KEYS})
     for earlier in range(number, FORMAT):
         MIGRATIONS[earlier](spec)
+    if (spec.get("command") or spec.get("flower")) and spec.get("deterministic") == "strict":
+        del spec["deterministic"]  # a default that had no effect, also within format 9
     return {**spec, "format": FORMAT}
 
 

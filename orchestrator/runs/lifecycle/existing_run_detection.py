@@ -104,6 +104,8 @@ def _list_differences(known: Spec, spec: Spec, name: str, open_keys: Collection[
         requested = requested.model_copy(update={"search": new.model_copy(update={"extends": old.extends})})
     kept = {key: getattr(stored.tracking, key) for key in open_keys}
     requested = requested.model_copy(update={"tracking": requested.tracking.model_copy(update=kept)})
+    if spec.deterministic == "auto":  # leaves the choice to Ripieno, so the run keeps its own
+        requested = requested.model_copy(update={"deterministic": stored.deterministic})
     has_inputs = True
     try:
         requested = requested if requested.previous == stored.previous else resolve_previous(requested)

@@ -27,6 +27,7 @@ from ripieno.trainers.tasks.source_code_hashes import find_changed_sources
 UNUSED_KEYS = {
     *("search", "federate", "compare", "then", "format", "state", "storage", "keep_journal", "tracking", "callbacks"),
     *("resources", "environment", "schedule", "times", "threads", "loader", "profile", "allow_changed_data"),
+    "deterministic",
 }
 """The top-level keys that do not change what a cell means, or that `configure_cell` covers."""
 
