@@ -156,7 +156,8 @@ def _list_names_in_loss(kind: type[Task]) -> tuple[str, ...] | None:
     for name in names:
         for base in kind.__mro__:
             member = vars(base).get(name)
-            function = inspect.unwrap(member.fget if isinstance(member, property) else member)
+            method: Any = member.fget if isinstance(member, property) else member
+            function = inspect.unwrap(method)
             if inspect.isfunction(function):
                 try:
                     words = set(re.findall(r"\w+", inspect.getsource(function)))
