@@ -153,7 +153,13 @@ def test_the_unchanged_command_of_an_earlier_run_finds_it(
 
 @pytest.mark.parametrize("number", [8, FORMAT])
 @pytest.mark.parametrize(
-    "keys", [{"command": {"args": ["true"]}}, {"flower": {"workers": 1}}], ids=["command", "flower"]
+    "keys",
+    [
+        {"command": {"args": ["true"]}},
+        {"flower": {"workers": 1}},
+        {"search": {**RATES, "objective": "a:b", "metric": "loss"}},
+    ],
+    ids=["command", "flower", "objective"],
 )
 def test_a_stored_program_loses_the_determinism_that_never_applied(number: int, keys: dict[str, Any]) -> None:
     assert parse_stored({"format": number, "deterministic": "strict", **keys}) == Spec.model_validate(keys)

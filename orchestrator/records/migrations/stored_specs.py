@@ -30,8 +30,8 @@ def migrate_spec(number: int, stored: Mapping[str, Any]) -> Data:
     spec = deepcopy({key: value for key, value in stored.items() if key not in NUMBER_KEYS})
     for earlier in range(number, FORMAT):
         MIGRATIONS[earlier](spec)
-    if (spec.get("command") or spec.get("flower")) and spec.get("deterministic") == "strict":
-        del spec["deterministic"]  # a default that had no effect, also within format 9
+    if spec.get("deterministic") == "strict" and _runs_a_program(spec):
+        del spec["deterministic"]  # the earlier default, also within format 9; such a run may not set the key
     return {**spec, "format": FORMAT}
 
 
@@ -121,6 +121,12 @@ MIGRATIONS: Mapping[int, Callable[[Data], None]] = {
     8: _from_8,
 }
 """By format, the function that changes a spec in place into one of the next format."""
+
+
+def _runs_a_program(spec: Data) -> bool:
+    """Return whether the spec runs a user's command, function or Flower project, which has its own torch settings."""
+    in_search = any(search.get("objective") or search.get("command") for search in _iter_sections(spec, "search"))
+    return bool(in_search or spec.get("command") or spec.get("flower"))
 
 
 def _fill(section: Data, key: str, value: object) -> None:
