@@ -17,6 +17,7 @@ def test_an_epoch_uses_each_batch_once(is_full):
     for seed in range(300):
         chance = random.Random(seed)
         size, accumulation, prefetch = chance.randint(2, 6), chance.randint(1, 4), chance.choice([0, 2, 8])
+        accumulation = accumulation if is_full else 1  # `select_steps` skips ranks only without accumulation
         dealer, length, used = Dealer(size, range(size)), accumulation * chance.randint(1, 12), []
         dealer.begin_pass(length, 0, 0, is_whole=True)
         while dealer.has_next(is_whole=True):
