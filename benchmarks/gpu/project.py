@@ -77,7 +77,7 @@ class Project:
         self._stack.close()
 
     def allow(self, limit_s: float) -> None:
-        """Set the time limit anew, from now."""
+        """Reset the timeout."""
         self._last_s = time.monotonic() + limit_s
 
     def start(self, module: str, *words: str) -> SupervisedCommand:

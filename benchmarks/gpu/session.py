@@ -1,4 +1,4 @@
-"""What the cases of one call share: the GPU, the selection, the time that is left, and the table."""
+"""The shared state of one `make gpu` run: the GPU, the selected cases, the deadline and the results."""
 
 from __future__ import annotations
 

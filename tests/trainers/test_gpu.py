@@ -1,4 +1,4 @@
-"""What `make gpu` leaves out: two GPUs and quantized bases. Run these tests with `pytest -m gpu`."""
+"""Multi-GPU and quantization tests, which `make gpu` omits. Run them with `pytest -m gpu`."""
 
 from contextlib import closing
 from importlib.util import find_spec
